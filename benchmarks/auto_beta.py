@@ -18,7 +18,7 @@ import numpy as np
 
 import fedsim
 from fedsim.analysis.comparison import DEFAULT_MEASURES, Comparison
-from fedsim.analysis.paired_statistics import t_interval
+from fedsim.analysis.paired_statistics import compute_t_confidence_interval
 
 CARDS = [f"{paper}-{data}" for paper in ("fedau", "fedvarp", "fedstale") for data in ("digits", "synthetic")]
 FIXED = ("0", "0.2", "0.5", "0.8", "1")
@@ -43,7 +43,7 @@ def format_row(card: str, comparison: Comparison) -> str:
     accuracies = {beta: 100 * np.array(comparison.values(DEFAULT_MEASURES[0], beta)) for beta in (*FIXED, AUTO)}
     best = max(FIXED, key=lambda beta: float(accuracies[beta].mean()))
     worst = min(float(accuracies[beta].mean()) for beta in FIXED)
-    gain = t_interval(accuracies[AUTO] - accuracies[best])
+    gain = compute_t_confidence_interval(accuracies[AUTO] - accuracies[best])
     curve = comparison.rounds.query("metric == 'beta'")
     late = curve[curve["round"] > curve["round"].max() / 2]["value"].mean()
     cells = [

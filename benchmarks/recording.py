@@ -15,8 +15,8 @@ from statistics import median
 import numpy as np
 
 from fedsim.metrics import METRICS, Event, RoundDone, RunStarted, list_csv_columns
-from fedsim.metrics.recorder import Recorder
-from fedsim.metrics.rounds_csv import RoundsCsv
+from fedsim.metrics.recorder import RunEventRecorder
+from fedsim.metrics.rounds_csv import RoundsCsvWriter
 from fedsim.store.database import Store
 from fedsim.store.sink import DatabaseSink
 
@@ -75,20 +75,20 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         start: Event = RunStarted(run="bench", name="b", strategy="fedavg", seed=1, num_clients=COHORT, rounds=rounds)
-        with Recorder([DatabaseSink(folder / "fedsim.db", folder / "spool.jsonl")]) as recorder:
+        with RunEventRecorder([DatabaseSink(folder / "fedsim.db", folder / "spool.jsonl")]) as recorder:
             recorder.emit(start)
             show("emit, working database", time_calls(recorder.emit, events, ROUND_S))
             begin = time.perf_counter()
             recorder.flush()
             print(f"{'flush before a checkpoint':<44} {(time.perf_counter() - begin) * 1e3:14.2f} ms")
         (folder / "broken.db").write_text("no database, but long enough for the header of one" * 20)
-        with Recorder([DatabaseSink(folder / "broken.db", folder / "spool.jsonl")]) as recorder:
+        with RunEventRecorder([DatabaseSink(folder / "broken.db", folder / "spool.jsonl")]) as recorder:
             recorder.emit(start)
             show(
                 "emit, broken database (buffered in a file)", time_calls(recorder.emit, events[: rounds // 4], ROUND_S)
             )
         names = list_csv_columns([*events[0].values])
-        with RoundsCsv(folder / "rounds.csv", names) as csv:
+        with RoundsCsvWriter(folder / "rounds.csv", names) as csv:
             show("a row of rounds.csv, flushed", time_calls(lambda e: csv.add(e.round, e.values), events, 0.0))
         behind = measure_database_thread(folder, events)
         print(f"{'the database thread, processor time':<44} {behind * 1e6:14.1f} us   {behind / ROUND_S:.2%} of 10 ms")

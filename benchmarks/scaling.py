@@ -60,7 +60,7 @@ class Echo(NodeGrid):
         """Do nothing, because the stand-in nodes have no state."""
         return {}
 
-    def describe(self) -> dict[str, Any]:
+    def describe_backend_settings(self) -> dict[str, Any]:
         """Return an empty description, because this benchmark writes no run summary."""
         return {}
 

@@ -21,7 +21,7 @@ from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.schedules.file import write_schedule
-from fedsim.participation.schedules.statistics import summarize_process
+from fedsim.participation.schedules.statistics import summarize_participation_process
 
 CASES = ("nothing", "statistics", "hash", "write and replay", "markov", "markov, last round alone", "uniform", "cyclic")
 
@@ -37,7 +37,7 @@ def run_case(name: str, clients: int, rounds: int) -> str:
         "cyclic": Cyclic(probabilities=0.01),
     }
     if name in configs:
-        found = summarize_process(configs[name].process(environment), rounds)
+        found = summarize_participation_process(configs[name].process(environment), rounds)
         return f"mean cohort {found.cohort_sizes.mean():,.1f}, mean gap {_mean_gap(found.gap_histogram):.1f}"
     if name == "hash":
         return schedule_hash(bernoulli.process(environment), rounds)[:16]

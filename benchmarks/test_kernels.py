@@ -15,8 +15,8 @@ from benchmarks.workloads import WORKLOADS
 from fedsim.clients.gossip.model_averaging import (
     ModelAveragingInputs,
     ParameterTensorSlices,
+    average_neighbor_models,
     compute_tensor_means_and_variances,
-    merge_models,
 )
 from fedsim.clients.training import Trainer
 from fedsim.core import EnvironmentInfo, Layout, LinearSum
@@ -39,7 +39,7 @@ def test_merge(benchmark: Benchmark, neighbors: int) -> None:
     weights = np.full(neighbors + 1, 1 / (neighbors + 1))
     row = ModelAveragingInputs(list(models), known.means, known.variances, weights, weights)
     out = np.empty((1, layout.size), np.float32)
-    merged = benchmark(lambda: merge_models([row], out, tensors, correct=True))
+    merged = benchmark(lambda: average_neighbor_models([row], out, tensors, correct=True))
     assert (merged.factors > 1).all()
 
 

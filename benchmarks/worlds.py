@@ -18,7 +18,7 @@ import numpy as np
 
 import fedsim
 from fedsim.analysis.comparison import DEFAULT_MEASURES, Comparison
-from fedsim.analysis.paired_statistics import t_interval
+from fedsim.analysis.paired_statistics import compute_t_confidence_interval
 
 RULES = ("fedavg", "fedau", "fedstale", "fedvarp", "mifa")
 CORRECTIONS: dict[str, dict[str, Any] | None] = {
@@ -65,7 +65,7 @@ def table(data: str, pattern: str, comparison: Comparison) -> str:
     def cell(line: str) -> str:
         if line not in whole:
             return "diverges"
-        gain, lack = (t_interval(whole[line] - whole[other]) for other in (FIRST, best))
+        gain, lack = (compute_t_confidence_interval(whole[line] - whole[other]) for other in (FIRST, best))
         mean = f"{whole[line].mean():.1f}"
         if line == best or lack.mean + lack.half_width >= 0:
             mean = f"**{mean}**"

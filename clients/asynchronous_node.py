@@ -22,7 +22,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.clients.client_evaluation import LAST_SEEN, compute_trained_models
+from fedsim.clients.client_evaluation import LAST_SEEN, add_updates_to_starting_models
 from fedsim.clients.custom.client_states import ClientStateStore
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
@@ -33,7 +33,7 @@ from fedsim.core import Failure, Reply, Task
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, NO_INSTRUCTIONS, ClientInstructions, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import AsyncTrainingJobs, ClientTrainingJob
-from fedsim.core.sums import LinearSum, SumRequest, add_statistics, join_partial_replies
+from fedsim.core.sums import LinearSum, SumRequest, add_training_statistics, join_partial_replies
 
 EARLY_UPDATES, EARLY_STATISTICS = "trained ahead", "statistics of trained ahead"
 """The names of the stores for updates that were computed before their arrival, and for their training statistics."""
@@ -66,7 +66,7 @@ class _AsyncClientStateStore(ClientStateStore):
         return ChainMap(self._pending, self._committed)
 
 
-class BufferedNode(Node):
+class BufferedAsyncNode(Node):
     """A group of clients (a node) in buffered asynchronous training, as in FedBuff.
 
     For each update of the global model, the server sends one task. The node trains the clients whose updates arrive at
@@ -86,7 +86,9 @@ class BufferedNode(Node):
             self.memories[EARLY_UPDATES] = Memory(self.trainer.layout.size, device=self.device)
             self.memories[EARLY_STATISTICS] = Memory(6)  # Three float64 numbers, viewed as float32.
             if LAST_SEEN in self.memories:
-                self.memories[EARLY_MODELS] = Memory(self.trainer.layout.total_size, device=self.device)
+                self.memories[EARLY_MODELS] = Memory(
+                    self.trainer.layout.num_param_and_buffer_elements, device=self.device
+                )
         for memory in self.memories.values():
             memory.reads_pending = True
         self._step = 0
@@ -176,7 +178,7 @@ class BufferedNode(Node):
             return (
                 instructions.proximal_mu,
                 instructions.lr_factor,
-                self.trainer.can_mix_rounds_in_lane or (job.version, job.repeat),
+                self.trainer.can_batch_clients_across_rounds or (job.version, job.repeat),
             )
 
         for positions in _group_jobs_for_batched_training(work.early_jobs, classify):
@@ -224,7 +226,7 @@ class BufferedNode(Node):
         slots_of_lane = slots[positions]
         if EARLY_MODELS in self.memories:
             self.memories[EARLY_MODELS].write(
-                slots_of_lane, compute_trained_models(starts if starts.ndim == 1 else starts[positions], lane)
+                slots_of_lane, add_updates_to_starting_models(starts if starts.ndim == 1 else starts[positions], lane)
             )
         self.memories[EARLY_UPDATES].write(slots_of_lane, lane.deltas)
         statistics = np.column_stack([lane.losses, lane.steps, lane.examples]).astype(np.float64)
@@ -376,9 +378,9 @@ def _merge_partial_replies(reply: Reply, part: Reply) -> Reply:
             name: join_partial_replies(reply.sums[name], total) if reply.sums else total
             for name, total in part.sums.items()
         },
-        statistics=add_statistics(reply.statistics, part.statistics),
+        statistics=add_training_statistics(reply.statistics, part.statistics),
         failures=reply.failures + part.failures,
-        seconds=add_statistics(reply.seconds, part.seconds),
+        seconds=add_training_statistics(reply.seconds, part.seconds),
         scalars=reply.scalars + part.scalars,
         jobs=reply.jobs + part.jobs,
     )

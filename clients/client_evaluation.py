@@ -73,7 +73,9 @@ class ClientEvaluator:
         """Evaluate the model `params` on each client's examples, and return one metric value per client."""
         job = partial(_evaluate_batches, params=params, clients=self.clients)
         num_batches = -(-self.num_examples // self.evaluator.batch_size)
-        return combine_client_measurements(self.metric, (run or self.evaluator.run)(job, num_batches), self.clients)
+        return combine_batch_metrics_per_client(
+            self.metric, (run or self.evaluator.run)(job, num_batches), self.clients
+        )
 
     def evaluate_fine_tuned(self, params: Parameters, round: int, run: EvaluationRunner | None = None) -> Vector:
         """Fine-tune a copy of the model `params` on each client, evaluate it there, and return one value per client.
@@ -86,10 +88,12 @@ class ClientEvaluator:
         size = lane * -(-MIN_FINE_TUNING_CHUNK // lane)
         groups = np.split(self.clients, range(size, len(self.clients), size))
         job = partial(_fine_tune_and_evaluate, params=params, groups=groups, work=self.fine_tuning, round=max(1, round))
-        return combine_client_measurements(self.metric, (run or self.evaluator.run)(job, len(groups)), self.clients)
+        return combine_batch_metrics_per_client(
+            self.metric, (run or self.evaluator.run)(job, len(groups)), self.clients
+        )
 
 
-def combine_client_measurements(
+def combine_batch_metrics_per_client(
     metric: TaskMetric, parts: Iterable[tuple[int, BatchStatistics]], clients: Ids
 ) -> Vector:
     """Combine the per-batch measurements of each client in order, and return one metric value per client."""
@@ -113,7 +117,7 @@ def evaluate_client_models(
     get_models : takes some client IDs and returns their full models, one row per client.
     fine_tuning : local training to apply to a copy of each model first, with the learning rate of `round`.
     """
-    size = count_clients_fitting_in_memory(_GROUP_BYTES, 4 * evaluator.layout.total_size)
+    size = count_clients_fitting_in_memory(_GROUP_BYTES, 4 * evaluator.layout.num_param_and_buffer_elements)
     if fine_tuning is not None:
         size = evaluator.get_fine_tuning_trainer(fine_tuning).clients_per_call
     measurements = []
@@ -123,7 +127,7 @@ def evaluate_client_models(
             measurements += measure_client_models_per_batch(
                 evaluator, get_models(group), group, fine_tuning, max(1, round)
             )
-    return combine_client_measurements(evaluator.metrics[0], measurements, clients)
+    return combine_batch_metrics_per_client(evaluator.metrics[0], measurements, clients)
 
 
 def measure_client_models_per_batch(
@@ -138,7 +142,7 @@ def measure_client_models_per_batch(
 
     def fine_tune(work: LocalTrainingConfig) -> Iterator[Parameters]:
         for lane in evaluator.get_fine_tuning_trainer(work).train_lanes(models, clients, round):
-            yield from compute_trained_models(rows[clients.searchsorted(lane.clients)], lane)
+            yield from add_updates_to_starting_models(rows[clients.searchsorted(lane.clients)], lane)
 
     measurements = []
     for client, model in zip(clients, rows if fine_tuning is None else fine_tune(fine_tuning), strict=True):
@@ -148,7 +152,7 @@ def measure_client_models_per_batch(
     return measurements
 
 
-def compute_trained_models(starts: Parameters, lane: LaneResult) -> Parameters:
+def add_updates_to_starting_models(starts: Parameters, lane: LaneResult) -> Parameters:
     """Return each client's model after local training: its starting model plus its update, with its new buffers.
 
     `starts` has one row per client, or is a single vector if all clients started from the same model.

@@ -1,6 +1,6 @@
 """GPU arrays with NumPy's interface, so that aggregation and drift corrections need only one implementation.
 
-On a CPU, the updates of clients are NumPy arrays. On a GPU they are `DeviceArray`s, which implement NumPy's dispatch
+On a CPU, the updates of clients are NumPy arrays. On a GPU they are `NumpyLikeGpuArray`s, which implement NumPy's dispatch
 protocols (NEP 13 and NEP 18) with PyTorch, as CuPy does with its own kernels. An expression such as
 `np.where(mask, a - b, 0.0)` then runs on the GPU and has the dtype that NumPy would give it.
 
@@ -8,7 +8,7 @@ protocols (NEP 13 and NEP 18) with PyTorch, as CuPy does with its own kernels. A
 - `np.asarray(x)` copies to the CPU, and so does assigning to a NumPy array.
 - A NumPy function that is not implemented here runs on CPU copies of its operands. This is slower but correct.
 
-User code never sees a `DeviceArray`: custom client hooks and codecs receive NumPy arrays.
+User code never sees a `NumpyLikeGpuArray`: custom client hooks and codecs receive NumPy arrays.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from numpy.lib.mixins import NDArrayOperatorsMixin
 from torch import Tensor
 
 Array = npt.NDArray[Any]
-"""A NumPy array, or a `DeviceArray` that stands in for one."""
+"""A NumPy array, or a `NumpyLikeGpuArray` that stands in for one."""
 
 MIN_FREE_GPU_SHARE = 0.5
 """The fraction of GPU memory that must stay free for training when optional data is cached on the GPU."""
@@ -36,19 +36,19 @@ _TORCH_DTYPES: dict[np.dtype[Any], torch.dtype] = {np.dtype(name): getattr(torch
 _NUMPY_DTYPES = {torch_dtype: numpy_dtype for numpy_dtype, torch_dtype in _TORCH_DTYPES.items()}
 
 
-def as_array(tensor: Tensor) -> Array:
-    """Return a tensor as an array that shares its memory: a NumPy array on a CPU, else a `DeviceArray`."""
-    return tensor.numpy() if tensor.is_cpu else cast(Array, DeviceArray(tensor))
+def view_tensor_as_array(tensor: Tensor) -> Array:
+    """Return a tensor as an array that shares its memory: a NumPy array on a CPU, else a `NumpyLikeGpuArray`."""
+    return tensor.numpy() if tensor.is_cpu else cast(Array, NumpyLikeGpuArray(tensor))
 
 
-def as_tensor(array: Array) -> Tensor:
-    """Return a writable array as a tensor that shares its memory; the inverse of `as_array`."""
+def view_array_as_tensor(array: Array) -> Tensor:
+    """Return a writable array as a tensor that shares its memory; the inverse of `view_tensor_as_array`."""
     return tensor if (tensor := get_gpu_tensor(array)) is not None else torch.from_numpy(array)
 
 
 def get_gpu_tensor(array: object) -> Tensor | None:
-    """Return the PyTorch tensor inside a NumPy-like GPU array (`DeviceArray`), or None for any other value."""
-    return array.tensor if isinstance(array, DeviceArray) else None
+    """Return the PyTorch tensor inside a NumPy-like GPU array (`NumpyLikeGpuArray`), or None for any other value."""
+    return array.tensor if isinstance(array, NumpyLikeGpuArray) else None
 
 
 def upload_to_gpu(array: Array, device: torch.device) -> Tensor:
@@ -58,7 +58,7 @@ def upload_to_gpu(array: Array, device: torch.device) -> Tensor:
     return pinned.to(device, non_blocking=True)
 
 
-class ArrayDevice:
+class TrainingDevice:
     """Moves NumPy arrays to the device on which clients train. If that is the CPU, the arrays are left as they are."""
 
     def __init__(self, device: torch.device | str = "cpu") -> None:
@@ -70,7 +70,7 @@ class ArrayDevice:
         """Return an array on the training device. It is copied only if it is not there yet."""
         if not self.is_gpu or get_gpu_tensor(array) is not None:
             return array
-        return as_array(upload_to_gpu(array, self.device))
+        return view_tensor_as_array(upload_to_gpu(array, self.device))
 
     def move_array_or_reuse_copy(self, name: str, array: Array) -> Array:
         """Return an array on the training device, and reuse the last copy made under `name` if the values are the same.
@@ -98,12 +98,12 @@ class ArrayDevice:
         if not self.has_free_memory(prod(shape) * dtype.itemsize):
             return None
         try:
-            return as_array(torch.empty(shape, dtype=_TORCH_DTYPES[dtype], device=self.device))
+            return view_tensor_as_array(torch.empty(shape, dtype=_TORCH_DTYPES[dtype], device=self.device))
         except torch.OutOfMemoryError:  # Another process was faster, or the free memory is fragmented.
             return None
 
 
-CPU = ArrayDevice()
+CPU = TrainingDevice()
 
 
 def _are_bitwise_equal(left: Array, right: Array) -> bool:
@@ -113,7 +113,7 @@ def _are_bitwise_equal(left: Array, right: Array) -> bool:
     return np.array_equal(left.view(bits), right.view(bits))
 
 
-class DeviceArray(NDArrayOperatorsMixin):
+class NumpyLikeGpuArray(NDArrayOperatorsMixin):
     """A tensor on a GPU that supports NumPy's operators and functions, so that the same code runs on both devices."""
 
     __slots__ = ("tensor",)
@@ -146,27 +146,27 @@ class DeviceArray(NDArrayOperatorsMixin):
         """The NumPy dtype that corresponds to the tensor's PyTorch dtype."""
         return _NUMPY_DTYPES[self.tensor.dtype]
 
-    def astype(self, dtype: npt.DTypeLike, *, copy: bool = True) -> DeviceArray:
+    def astype(self, dtype: npt.DTypeLike, *, copy: bool = True) -> NumpyLikeGpuArray:
         """Return the array converted to another NumPy dtype, on the same GPU."""
-        return DeviceArray(self.tensor.to(_TORCH_DTYPES[np.dtype(dtype)], copy=copy))
+        return NumpyLikeGpuArray(self.tensor.to(_TORCH_DTYPES[np.dtype(dtype)], copy=copy))
 
-    def view(self, dtype: npt.DTypeLike) -> DeviceArray:
+    def view(self, dtype: npt.DTypeLike) -> NumpyLikeGpuArray:
         """Return a view that interprets the array's bytes as another dtype."""
-        return DeviceArray(self.tensor.view(_TORCH_DTYPES[np.dtype(dtype)]))
+        return NumpyLikeGpuArray(self.tensor.view(_TORCH_DTYPES[np.dtype(dtype)]))
 
-    def reshape(self, *shape: Any) -> DeviceArray:
+    def reshape(self, *shape: Any) -> NumpyLikeGpuArray:
         """Return an array with the same elements in another shape."""
-        return DeviceArray(self.tensor.reshape(*shape))
+        return NumpyLikeGpuArray(self.tensor.reshape(*shape))
 
-    def copy(self) -> DeviceArray:
+    def copy(self) -> NumpyLikeGpuArray:
         """Return a contiguous copy on the same device."""
-        return DeviceArray(self.tensor.clone(memory_format=torch.contiguous_format))
+        return NumpyLikeGpuArray(self.tensor.clone(memory_format=torch.contiguous_format))
 
     def __len__(self) -> int:
         return len(self.tensor)
 
-    def __iter__(self) -> Iterator[DeviceArray]:
-        return map(DeviceArray, self.tensor)
+    def __iter__(self) -> Iterator[NumpyLikeGpuArray]:
+        return map(NumpyLikeGpuArray, self.tensor)
 
     def __bool__(self) -> bool:
         return bool(self.tensor)
@@ -177,8 +177,8 @@ class DeviceArray(NDArrayOperatorsMixin):
     def __repr__(self) -> str:
         return f"DeviceArray({self.tensor!r})"
 
-    def __getitem__(self, key: Any) -> DeviceArray:
-        return DeviceArray(self.tensor[self._convert_numpy_index_to_torch(key)])
+    def __getitem__(self, key: Any) -> NumpyLikeGpuArray:
+        return NumpyLikeGpuArray(self.tensor[self._convert_numpy_index_to_torch(key)])
 
     def __setitem__(self, key: Any, value: Any) -> None:
         # Kernels allocate in inference mode, and only in that mode can their tensors be modified.
@@ -203,8 +203,8 @@ class DeviceArray(NDArrayOperatorsMixin):
         function = _UFUNCS.get(ufunc) if method == "__call__" and options.keys() <= {"out"} else None
         if function is not None and not isinstance(out, np.ndarray):
             *dtypes, _ = ufunc.resolve_dtypes((*map(_get_operand_dtype, inputs), None))
-            result = DeviceArray(function(*map(self.convert_operand_to_tensor, inputs, dtypes)))
-        elif isinstance(out, DeviceArray):
+            result = NumpyLikeGpuArray(function(*map(self.convert_operand_to_tensor, inputs, dtypes)))
+        elif isinstance(out, NumpyLikeGpuArray):
             result = getattr(ufunc, method)(
                 *_copy_to_numpy(inputs), **_copy_to_numpy(options) | {"out": np.asarray(out)}
             )
@@ -219,12 +219,12 @@ class DeviceArray(NDArrayOperatorsMixin):
         result = _FUNCTIONS[function](self, *args, **kwargs) if function in _FUNCTIONS else NotImplemented
         if result is NotImplemented:
             return function(*_copy_to_numpy(args), **_copy_to_numpy(kwargs))
-        return DeviceArray(result) if isinstance(result, Tensor) else result
+        return NumpyLikeGpuArray(result) if isinstance(result, Tensor) else result
 
     def convert_operand_to_tensor(self, value: Any, dtype: npt.DTypeLike) -> Tensor:
         """Convert the other operand of an arithmetic operation to a tensor of `dtype` on the same GPU as this array."""
         torch_dtype, device = _TORCH_DTYPES[np.dtype(dtype)], self.tensor.device
-        if isinstance(value, DeviceArray):
+        if isinstance(value, NumpyLikeGpuArray):
             return value.tensor if value.tensor.dtype == torch_dtype else value.tensor.to(torch_dtype)
         array = np.asarray(value)
         if not array.ndim:
@@ -236,7 +236,7 @@ class DeviceArray(NDArrayOperatorsMixin):
             return key
         if isinstance(key, tuple):
             return tuple(map(self._convert_numpy_index_to_torch, key))
-        if isinstance(key, DeviceArray):
+        if isinstance(key, NumpyLikeGpuArray):
             return key.tensor
         if isinstance(key, np.integer):
             return int(key)
@@ -257,7 +257,7 @@ def _get_operand_dtype(value: Any) -> Any:
     """Return the dtype of an array, or the type of a Python number, for use in NumPy's type promotion."""
     if type(value) in (int, float):
         return type(value)
-    return value.dtype if isinstance(value, DeviceArray) else np.asarray(value).dtype
+    return value.dtype if isinstance(value, NumpyLikeGpuArray) else np.asarray(value).dtype
 
 
 def _copy_to_numpy(value: Any) -> Any:
@@ -265,7 +265,7 @@ def _copy_to_numpy(value: Any) -> Any:
 
     The copies are read-only, so that a write raises an error and is not silently lost.
     """
-    if isinstance(value, DeviceArray):
+    if isinstance(value, NumpyLikeGpuArray):
         copy = np.asarray(value)
         copy.setflags(write=False)
         return copy
@@ -305,12 +305,12 @@ _UFUNCS: dict[np.ufunc, Callable[..., Tensor]] = {
 # A function returns NotImplemented for arguments that it does not support.
 
 
-def _promote_to_common_dtype(like: DeviceArray, values: Sequence[Any]) -> list[Tensor]:
+def _promote_to_common_dtype(like: NumpyLikeGpuArray, values: Sequence[Any]) -> list[Tensor]:
     dtype = np.result_type(*(value if type(value) in (int, float) else _get_operand_dtype(value) for value in values))
     return [like.convert_operand_to_tensor(value, dtype) for value in values]
 
 
-def _run_numpy_where_on_gpu(like: DeviceArray, condition: Any, *choices: Any) -> Any:
+def _run_numpy_where_on_gpu(like: NumpyLikeGpuArray, condition: Any, *choices: Any) -> Any:
     return (
         torch.where(like.convert_operand_to_tensor(condition, np.bool_), *_promote_to_common_dtype(like, choices))
         if choices
@@ -318,28 +318,28 @@ def _run_numpy_where_on_gpu(like: DeviceArray, condition: Any, *choices: Any) ->
     )
 
 
-def _concatenate_on_gpu(like: DeviceArray, arrays: Sequence[Any], axis: int = 0, **others: Any) -> Any:
+def _concatenate_on_gpu(like: NumpyLikeGpuArray, arrays: Sequence[Any], axis: int = 0, **others: Any) -> Any:
     return NotImplemented if others else torch.cat(_promote_to_common_dtype(like, arrays), axis)
 
 
-def _stack_on_gpu(like: DeviceArray, arrays: Sequence[Any], axis: int = 0, **others: Any) -> Any:
+def _stack_on_gpu(like: NumpyLikeGpuArray, arrays: Sequence[Any], axis: int = 0, **others: Any) -> Any:
     return NotImplemented if others else torch.stack(_promote_to_common_dtype(like, arrays), axis)
 
 
-def _broadcast_to(like: DeviceArray, array: DeviceArray, shape: tuple[int, ...]) -> Tensor:
+def _broadcast_to(like: NumpyLikeGpuArray, array: NumpyLikeGpuArray, shape: tuple[int, ...]) -> Tensor:
     return array.tensor.broadcast_to(shape)
 
 
-def _create_zeros_on_gpu(like: DeviceArray, shape: Any, dtype: npt.DTypeLike = np.float64) -> Tensor:
+def _create_zeros_on_gpu(like: NumpyLikeGpuArray, shape: Any, dtype: npt.DTypeLike = np.float64) -> Tensor:
     return like.tensor.new_zeros(shape, dtype=_TORCH_DTYPES[np.dtype(dtype)])
 
 
-def _create_arange_on_gpu(like: DeviceArray, stop: int) -> Tensor:
+def _create_arange_on_gpu(like: NumpyLikeGpuArray, stop: int) -> Tensor:
     return torch.arange(stop, device=like.tensor.device)
 
 
 def _compute_max_on_gpu(
-    like: DeviceArray, array: DeviceArray, axis: int | None = None, initial: Any = None, **others: Any
+    like: NumpyLikeGpuArray, array: NumpyLikeGpuArray, axis: int | None = None, initial: Any = None, **others: Any
 ) -> Any:
     if others or axis is None or not array.size:
         return NotImplemented
@@ -347,11 +347,11 @@ def _compute_max_on_gpu(
     return largest if initial is None else largest.clamp(min=initial)
 
 
-def _copy_into_gpu_array(like: DeviceArray, target: Any, source: Any) -> None:
+def _copy_into_gpu_array(like: NumpyLikeGpuArray, target: Any, source: Any) -> None:
     target[...] = source
 
 
-def _compute_weighted_bincount(like: DeviceArray, bins: Any, weights: Any = None, minlength: int = 0) -> Any:
+def _compute_weighted_bincount(like: NumpyLikeGpuArray, bins: Any, weights: Any = None, minlength: int = 0) -> Any:
     """Implement `np.bincount` with weights on a GPU.
 
     `minlength` must exceed the largest index. The CPU then need not wait for the GPU to find the number of bins.
@@ -362,7 +362,9 @@ def _compute_weighted_bincount(like: DeviceArray, bins: Any, weights: Any = None
     return values.new_zeros(minlength).index_add_(0, like.convert_operand_to_tensor(bins, np.int64), values)
 
 
-def _compute_einsum(like: DeviceArray, subscripts: str, *operands: Any, dtype: npt.DTypeLike | None = None) -> Any:
+def _compute_einsum(
+    like: NumpyLikeGpuArray, subscripts: str, *operands: Any, dtype: npt.DTypeLike | None = None
+) -> Any:
     """Implement two cases of `np.einsum` on a GPU, in float64: a weighted sum of rows, and row-wise dot products."""
     dtypes = [_get_operand_dtype(operand) for operand in operands]
     if subscripts not in ("i,ij->j", "ij,ij->i") or (dtype or np.result_type(*dtypes)) != np.float64:

@@ -19,9 +19,9 @@ import torch
 from torch import Tensor
 
 from fedsim.clients import gpu
-from fedsim.clients.device_arrays import ArrayDevice
+from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.clients.evaluation_batch_size import choose_batch_size, measure_memory_per_example
-from fedsim.clients.kernels.convolution import choose_forward_function
+from fedsim.clients.kernels.convolution import choose_evaluation_forward_fn
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, copy_to_tensor
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.clients.training import Trainer
@@ -74,7 +74,7 @@ class Evaluator:
     Parameters
     ----------
     weights : each client's weight in the objective. Only a quadratic problem uses them.
-    device : a device name, or the worker's `ArrayDevice`, so that training and evaluation share one copy of the model.
+    device : a device name, or the worker's `TrainingDevice`, so that training and evaluation share one copy of the model.
     batch_size : the number of examples in a batch. By default, `choose_batch_size` decides.
     sized_for : the device for which the default batch size is chosen, if the workers use another device than `device`.
     kernel : the name of the implementation of local training. Evaluation computes convolutions in the same way.
@@ -89,14 +89,14 @@ class Evaluator:
         config: Model,
         data: ClientData,
         weights: Vector | None = None,
-        device: str | ArrayDevice = "cpu",
+        device: str | TrainingDevice = "cpu",
         task: LearningTask | None = None,
         seed: int = 0,
         batch_size: int | None = None,
         sized_for: str | None = None,
         kernel: str = "sequential",
     ) -> None:
-        self.array_device = ArrayDevice(device) if isinstance(device, str) else device
+        self.array_device = TrainingDevice(device) if isinstance(device, str) else device
         self._device = self.array_device.device
         set_reproducible_numerics(str(self._device))
         self.data, self._config, self._seed = data, config, seed
@@ -132,7 +132,7 @@ class Evaluator:
 
     def use_training_kernel_speedups(self, kernel: str) -> None:
         """Make evaluation use the same convolution speedups as the local training implementation named `kernel`."""
-        self._forward = choose_forward_function(self._module, kernel, self.data.input_shape)
+        self._forward = choose_evaluation_forward_fn(self._module, kernel, self.data.input_shape)
 
     @cached_property
     def batch_size(self) -> int:

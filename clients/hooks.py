@@ -18,7 +18,7 @@ from fedsim.clients.memory import Memory
 from fedsim.clients.storage_formats import Rows
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientHooks, Task
-from fedsim.core.client_hooks import HookInputs, TrainedClients, TrainingAdjustments
+from fedsim.core.client_hooks import ClientHookInputs, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Ids
 from fedsim.plugins.extension_point import copy_value_if_passed_to_plugin
 
@@ -31,7 +31,7 @@ class _BeforeTrainingHookResults:
     """
 
     clients: Ids
-    inputs: HookInputs
+    inputs: ClientHookInputs
     shifts: Sequence[Rows | None]
 
 
@@ -127,7 +127,7 @@ class ClientHookRunner:
         )
         return vectors
 
-    def read_memory(self, name: str, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
+    def read_stored_client_vectors(self, name: str, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
         """Return which clients have a stored vector called `name`, such as a control variate, and these vectors.
 
         If the vectors were already read for the strategy's hooks on the same clients, they are not read again.
@@ -153,13 +153,13 @@ class ClientHookRunner:
             hook.get_reference_vectors(copy_value_if_passed_to_plugin(hook, self._last_lane.inputs))[name]
         )
 
-    def _build_hook_inputs(self, task: Task, clients: Ids) -> HookInputs:
+    def _build_hook_inputs(self, task: Task, clients: Ids) -> ClientHookInputs:
         stored, seen = {}, np.zeros(len(clients), bool)
         for name in self.memory_names:
             positions, rows = self._memories[name].read(clients)
             stored[name], seen[positions] = _scatter_rows_into_zero_matrix(rows, positions, len(clients)), True
         cohort_rows = np.searchsorted(task.clients, clients)
-        return HookInputs(
+        return ClientHookInputs(
             round=task.round,
             params=task.params[: self._trainer.layout.size],
             stored=stored,

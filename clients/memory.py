@@ -16,8 +16,8 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.device_arrays import CPU, Array, ArrayDevice
-from fedsim.clients.storage_formats import Ids, MemoryType, Rows, StorageFormat
+from fedsim.clients.device_arrays import CPU, Array, TrainingDevice
+from fedsim.clients.storage_formats import ClientVectorStorageFormat, Ids, MemoryType, Rows
 
 BLOCK_BYTES, BLOCK_ROWS = 16 * 2**20, 4096
 """Storage for vectors is allocated in blocks of at most this many bytes and this many rows."""
@@ -52,12 +52,12 @@ class Memory:
         *,
         seed: int = 0,
         name: str = "delta",
-        device: ArrayDevice = CPU,
+        device: TrainingDevice = CPU,
     ) -> None:
         self.size = size
         self.path = path
         self._device = device
-        self._format = StorageFormat(dtype, size, seed, name)
+        self._format = ClientVectorStorageFormat(dtype, size, seed, name)
         self._rows_per_block = min(BLOCK_ROWS, max(1, BLOCK_BYTES // max(1, self._format.bytes_per_stored_vector)))
         self._blocks: list[Array] = []
         self._host_blocks = 0

@@ -18,19 +18,19 @@ import numpy.typing as npt
 
 from fedsim.clients.client_evaluation import (
     LAST_SEEN,
+    add_updates_to_starting_models,
     build_fine_tuning_config,
-    compute_trained_models,
     evaluate_client_models,
 )
 from fedsim.clients.custom.client_states import ClientStateStore
 from fedsim.clients.custom.kernel import CustomTrainingInputs
-from fedsim.clients.device_arrays import CPU, ArrayDevice
+from fedsim.clients.device_arrays import CPU, TrainingDevice
 from fedsim.clients.evaluation import EvaluationChunkResults, EvaluationJob, Evaluator
 from fedsim.clients.hooks import ClientHookRunner
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.lane_batching import Lane, LaneResults
+from fedsim.clients.kernels.lane_batching import Lane, LazyLaneTrainingResults
 from fedsim.clients.memory import Memory
-from fedsim.clients.paused_parameters import PausedParameters
+from fedsim.clients.paused_parameters import ParametersFrozenThisRound
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import PersonalTrainer
 from fedsim.clients.random_projection import RandomProjection
@@ -102,7 +102,7 @@ class Node:
         hooks: Sequence[ClientHooks] = (),
         states: ClientStateStore | None = None,
         uplink: UplinkSettings | None = None,
-        device: ArrayDevice = CPU,
+        device: TrainingDevice = CPU,
         evaluator: Callable[[], Evaluator] | None = None,
         lora: Lora | None = None,
     ) -> None:
@@ -116,9 +116,9 @@ class Node:
         self._evaluator = evaluator
         buffers = trainer.layout.buffers
         self._lora = lora
-        self._paused: PausedParameters | None = None
-        if buffers.local and buffers.writable_size:
-            self.memories[BUFFERS] = Memory(buffers.writable_size)
+        self._paused: ParametersFrozenThisRound | None = None
+        if buffers.local and buffers.num_writable_elements:
+            self.memories[BUFFERS] = Memory(buffers.num_writable_elements)
         if isinstance(trainer, PersonalTrainer) and trainer.personal_state_size:
             self.memories[PERSONAL_STATE] = trainer.memory
         if trainer.resumes_data_order_across_rounds:
@@ -176,7 +176,7 @@ class Node:
         paused = (
             None if self._lora is None else mask_parameters_frozen_in_round(self._lora, self.trainer.layout, task.round)
         )
-        self._paused = None if paused is None else PausedParameters(paused, self.device)
+        self._paused = None if paused is None else ParametersFrozenThisRound(paused, self.device)
         active = None if paused is None else ~paused
         sent_in = self._get_update_arrival_round(task)
         self._compressor = (
@@ -347,7 +347,7 @@ class Node:
         Private parameters are stored elsewhere.
         """
         if LAST_SEEN in self.memories:
-            self.memories[LAST_SEEN].write(lane.clients, compute_trained_models(starts, lane))
+            self.memories[LAST_SEEN].write(lane.clients, add_updates_to_starting_models(starts, lane))
 
     def find_personalized_clients(self, round: int) -> Ids:
         """Return the sorted IDs of the clients that have local buffers or personalization state after `round`."""
@@ -468,7 +468,7 @@ class Node:
         """
         rows = np.tile(self.trainer.create_initial_model()[self.trainer.layout.size :], (len(clients), 1))
         positions, stored = self.memories[BUFFERS].read(clients)
-        writable = self.trainer.layout.buffers.writable_size
+        writable = self.trainer.layout.buffers.num_writable_elements
         rows[positions, :writable] = stored
         if writable < rows.shape[1]:  # Only the server writes the others.
             rows[:, writable:] = params[..., self.trainer.layout.size + writable :]
@@ -541,7 +541,7 @@ class Node:
         self._store_client_state(task, lane, vectors)
 
     def _fill_untrained_update_entries(
-        self, task: Task, clients: Ids, vectors: dict[str, Rows], paused: PausedParameters
+        self, task: Task, clients: Ids, vectors: dict[str, Rows], paused: ParametersFrozenThisRound
     ) -> dict[str, Rows]:
         """Fill in clients' updates for the parameters that are frozen in this round, such as a LoRA factor.
 
@@ -573,7 +573,7 @@ class Node:
         elif compressor is not None:
             if lane.buffers is not None and BUFFERS in sent:
                 compressor.record_uncompressed_upload_bytes(
-                    len(lane.clients), self.trainer.layout.buffers.writable_size
+                    len(lane.clients), self.trainer.layout.buffers.num_writable_elements
                 )
             lane = replace(
                 lane, deltas=self.device.move_array(compressor.compress_and_decode(DELTA, lane.clients, computed))
@@ -592,7 +592,7 @@ class Node:
         """Return, by name, the clients' stored vectors (such as last updates) that the server's requested sums need."""
         wanted = {request.required_stored_vector_name for request in task.sums.values()}
         return {
-            name: self.hook_runner.read_memory(name, clients)
+            name: self.hook_runner.read_stored_client_vectors(name, clients)
             if name in self.hook_runner.memory_names
             else memory.read(clients)
             for name, memory in self.memories.items()
@@ -648,7 +648,7 @@ class Node:
             for first in range(0, len(absent), ROWS_PER_READ):
                 seen, rows = self.memories[request.of].read(absent[first : first + ROWS_PER_READ])
                 if len(seen):
-                    totals[name] = request.add_absent_clients(
+                    totals[name] = request.add_absent_clients_stored_vectors(
                         totals[name], absent[first + seen], positions[first + seen], rows
                     )
 
@@ -678,13 +678,13 @@ class PreparedTrainingTask:
         )
 
 
-def collect_lanes_of_tasks(started_tasks: Iterable[PreparedTrainingTask]) -> list[Lane]:
+def collect_lanes_to_train_together(started_tasks: Iterable[PreparedTrainingTask]) -> list[Lane]:
     """Return the groups of clients (lanes) that several nodes are about to train, so that they can train together."""
     return [lane for started in started_tasks for lane in started.batchable_lanes]
 
 
 def finish_training_tasks(
-    started_tasks: Iterable[PreparedTrainingTask], results: LaneResults, first: int = 0
+    started_tasks: Iterable[PreparedTrainingTask], results: LazyLaneTrainingResults, first: int = 0
 ) -> Iterator[Reply]:
     """Yield each node's reply to the server, after the clients of several nodes were trained in one batch.
 

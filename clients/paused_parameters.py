@@ -13,20 +13,20 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.device_arrays import ArrayDevice
+from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.clients.storage_formats import Ids, Rows
 from fedsim.core.sums import DELTA, ClientBatchVectors, LinearSum, NodeRequest, Vector
 
 
 @dataclass(frozen=True)
-class PausedParameters:
+class ParametersFrozenThisRound:
     """The parameters that are frozen for one round only. RoLoRA, for example, trains the two LoRA factors in turns.
 
     `mask` marks these parameters in the flat model vector.
     """
 
     mask: npt.NDArray[np.bool_]
-    device: ArrayDevice
+    device: TrainingDevice
 
     def fill_untrained_entries(self, rows: Rows, old: Rows | None = None) -> Rows:
         """Return clients' updates with new values for parameters that are frozen in this round (as in RoLoRA).

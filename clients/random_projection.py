@@ -11,7 +11,7 @@ from copy import copy
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.device_arrays import ArrayDevice
+from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import derive_rng_key, draw_random_bits
 
@@ -37,7 +37,7 @@ class RandomProjection:
             self._bucket = (random_bits % np.uint64(NUM_BUCKETS)).astype(np.int64)
             self._sign = np.where(random_bits >> np.uint64(63), 1.0, -1.0)
 
-    def to_device(self, device: ArrayDevice) -> RandomProjection:
+    def to_device(self, device: TrainingDevice) -> RandomProjection:
         """Return a copy of this random projection whose arrays are on `device`, to avoid repeated transfers."""
         moved = copy(self)
         if not self._exact:

@@ -52,7 +52,7 @@ def to_int8(values: Rows, key: int, clients: Ids) -> npt.NDArray[np.uint8]:
     [[0.0, 127.0, -5.0]]
     """
     scales = (np.max(np.abs(values), axis=1, initial=0.0) / np.float32(127))[:, None]
-    noise = rng.draw_uniform_rows(key, clients, np.arange(values.shape[1], like=values))
+    noise = rng.draw_uniform_matrix(key, clients, np.arange(values.shape[1], like=values))
     ratios = np.where(scales > 0, values / np.where(scales > 0, scales, 1.0), 0.0)
     # Rounding can raise the largest entry to 128, which would wrap around.
     quantized = np.minimum(np.maximum(np.floor(ratios + noise), -127), 127).astype(np.int8)
@@ -65,7 +65,7 @@ def from_int8(stored: npt.NDArray[np.uint8]) -> Rows:
     return stored[:, SCALE_BYTES:].view(np.int8) * scales[:, None]
 
 
-class StorageFormat:
+class ClientVectorStorageFormat:
     """Converts clients' float32 vectors of length `size` to and from the format in which they are stored.
 
     The format `dtype` is float32, bfloat16 or int8. `seed` and `name` seed the stochastic rounding of int8.
@@ -104,4 +104,4 @@ class StorageFormat:
 
 def count_row_bytes(size: int, dtype: MemoryType) -> int:
     """Return the bytes of one client's stored vector of `size` parameters."""
-    return StorageFormat(dtype, size, 0, "").bytes_per_stored_vector
+    return ClientVectorStorageFormat(dtype, size, 0, "").bytes_per_stored_vector

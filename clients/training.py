@@ -14,20 +14,20 @@ import torch
 
 from fedsim.clients import batches
 from fedsim.clients.augment import check_image_shape
-from fedsim.clients.custom.kernel import CustomKernel, CustomTrainingFactory, CustomTrainingInputs
+from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomTrainingInputs, UserTrainingCodeKernel
 from fedsim.clients.custom.model import FlatVectorModule
-from fedsim.clients.device_arrays import as_array
+from fedsim.clients.device_arrays import view_tensor_as_array
 from fedsim.clients.kernels import Kernel, LaneResult
 from fedsim.clients.kernels.convolution import ConvnetTrainingStepper, ConvolutionKernel, OptimizedConvSequentialKernel
 from fedsim.clients.kernels.data_loading import (
     ExampleSource,
     copy_to_tensor,
     create_example_source,
-    may_read_examples_randomly,
+    may_apply_random_transforms,
 )
 from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.lane_batching import LaneSplitter
-from fedsim.clients.kernels.module_check import ModuleCheckResult, check_module
+from fedsim.clients.kernels.lane_batching import ClientsToLanesSplitter
+from fedsim.clients.kernels.module_check import CustomModelCheckResult, check_custom_model
 from fedsim.clients.kernels.quadratic import QuadraticKernel
 from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
 from fedsim.clients.kernels.selection import (
@@ -58,7 +58,7 @@ from fedsim.models.modules.building import build_model, build_parameter_layout, 
 from fedsim.models.modules.fisher_information import compute_fisher_information
 from fedsim.models.modules.flops import count_forward_flops, estimate_pretrained_flops
 from fedsim.models.modules.frozen_weight_hash import compute_frozen_weights_sha256
-from fedsim.models.modules.gradient_checkpointing import enable_checkpointing
+from fedsim.models.modules.gradient_checkpointing import enable_gradient_checkpointing
 from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
 from fedsim.models.modules.tied_weights import move_module_to_device
 from fedsim.privacy.clipping import clip_update_norms
@@ -73,7 +73,7 @@ TRIAL_EXAMPLES = 4
 
 def check_update_clipping(bound: float | None, layout: Layout) -> None:
     """Raise ScenarioError if `client.clip_update` is set, but clients would send buffers, which are not clipped."""
-    if bound is not None and layout.buffers.writable_size and not layout.buffers.local:
+    if bound is not None and layout.buffers.num_writable_elements and not layout.buffers.local:
         raise ScenarioError(
             "client.clip_update: the model's buffers would be sent to the server unclipped; use model.buffers: local"
         )
@@ -144,7 +144,7 @@ class Trainer:
         if config.is_custom_module or self._loss.is_custom or custom_work is not None:
             move_module_to_device(module, self._device)
         if work.gradient_checkpointing:
-            enable_checkpointing(module)
+            enable_gradient_checkpointing(module)
         self._full_batch_trainer: Trainer | None = None
         self._examples: ExampleSource | None = None
         self._fisher_module: torch.nn.Module | None = None
@@ -161,10 +161,10 @@ class Trainer:
                 shared_frozen=base,
             )
             self._module_buffers = self._loaded.module_buffers if any(True for _ in module.buffers()) else None
-        self._module_check: ModuleCheckResult | None = None
+        self._module_check: CustomModelCheckResult | None = None
         if custom_work is not None and self._loaded is not None:
-            self.kernel_choice = KernelChoice(CustomKernel.name, 1, custom_work.describe())
-            self._kernel: Kernel = CustomKernel(custom_work.open(self._loaded, data, work, seed))
+            self.kernel_choice = KernelChoice(UserTrainingCodeKernel.name, 1, custom_work.describe())
+            self._kernel: Kernel = UserTrainingCodeKernel(custom_work.open(self._loaded, data, work, seed))
         else:
             self.kernel_choice = self._select_kernel()
             self._kernel = self._build_kernel(self.kernel_choice, data, work)
@@ -172,7 +172,9 @@ class Trainer:
         fitting = count_clients_fitting_in_memory(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only))
         self.clients_per_call = fitting if self.kernel_choice.is_sequential else self.kernel_choice.lane_size
         plain = self._module_buffers is None and not find_tensors_frozen_in_round(self._lora, self.layout, 1)
-        self.lane_splitter = LaneSplitter(self._kernel, self.clients_per_call, work.clip_update) if plain else None
+        self.lane_splitter = (
+            ClientsToLanesSplitter(self._kernel, self.clients_per_call, work.clip_update) if plain else None
+        )
         """Splits clients into groups (lanes) that can be batched with the clients of other nodes.
 
         It is None if the model has buffers or tensors that pause in some rounds. Only `train_lanes` handles these.
@@ -192,10 +194,10 @@ class Trainer:
         config, module, loss, shape, sample = self._config, self.module, self._loss, self._data.input_shape, None
         if config.training_kernel_name == "sequential" and not loss.is_custom:
             # The tests would cost several training steps of a large model, on every host.
-            self._module_check = ModuleCheckResult("sequential", "the model is pretrained")
+            self._module_check = CustomModelCheckResult("sequential", "the model is pretrained")
         elif config.is_custom_module or loss.is_custom:
             sample = self._get_batch_for_model_check()
-            self._module_check = check_module(config, module, *sample, loss, self._outputs)
+            self._module_check = check_custom_model(config, module, *sample, loss, self._outputs)
         device = str(self._device)
         choice = choose_kernel(
             config, self.work, module, shape, device, loss, tokens=self._tokens, module_check=self._module_check
@@ -260,7 +262,7 @@ class Trainer:
 
     def with_training_settings(self, work: LocalTrainingConfig, seed: int) -> Trainer:
         """Return a trainer that shares this one's module, but has other training settings and another batch seed."""
-        assert not isinstance(self._kernel, CustomKernel), "custom training takes its own steps"
+        assert not isinstance(self._kernel, UserTrainingCodeKernel), "custom training takes its own steps"
         other = copy(self)
         other.work, other._seed, other.lane_splitter = work, seed, None
         other._kernel = other._build_kernel(self.kernel_choice, self._data, work)
@@ -303,7 +305,9 @@ class Trainer:
         `params` is the server's model, or one row per client. Without personalization, every client simply gets
         `params`.
         """
-        return np.broadcast_to(params, (len(clients), self.layout.total_size)), np.zeros(len(clients), bool)
+        return np.broadcast_to(params, (len(clients), self.layout.num_param_and_buffer_elements)), np.zeros(
+            len(clients), bool
+        )
 
     def personalize(self, models: Parameters, clients: Ids, round: int, states: Mapping[int, bytes]) -> Parameters:
         """Return each client's model as personalized by the user's custom training code.
@@ -311,7 +315,9 @@ class Trainer:
         If no such code defines a `personalize` method, `models` is returned unchanged.
         """
         kernel = self._kernel
-        return kernel.personalize(models, clients, round, states) if isinstance(kernel, CustomKernel) else models
+        return (
+            kernel.personalize(models, clients, round, states) if isinstance(kernel, UserTrainingCodeKernel) else models
+        )
 
     @property
     def personal_tensor_names(self) -> tuple[str, ...]:
@@ -429,7 +435,7 @@ class Trainer:
             shapes = zip(self.layout.names, parts, self.layout.shapes, strict=True)
             weights = {name: part.view(shape) for name, part, shape in shapes}
             total = compute_fisher_information(self._fisher_module, self._loss, weights, x)
-            fisher[row] = as_array((total / len(x)).float())
+            fisher[row] = view_tensor_as_array((total / len(x)).float())
         return fisher
 
     def compute_effective_step_size(self, round: int, steps: Ids) -> Vector:
@@ -450,10 +456,10 @@ class Trainer:
         return step_sizes
 
     @property
-    def can_mix_rounds_in_lane(self) -> bool:
+    def can_batch_clients_across_rounds(self) -> bool:
         """Whether asynchronous clients that received the model in different rounds can train in one batch."""
         work, kernel = self.work, self._kernel
-        plain = isinstance(kernel, LaneKernel) and not work.augment and not may_read_examples_randomly(kernel.source)
+        plain = isinstance(kernel, LaneKernel) and not work.augment and not may_apply_random_transforms(kernel.source)
         return work.has_constant_lr and (plain or isinstance(kernel, QuadraticKernel))
 
     @property
@@ -551,7 +557,7 @@ class Trainer:
         """
         if paused := find_tensors_frozen_in_round(self._lora, self.layout, round):
             adjustments = replace(adjustments, frozen=adjustments.frozen | paused)
-        if isinstance(self._kernel, CustomKernel):
+        if isinstance(self._kernel, UserTrainingCodeKernel):
             return self._kernel.train(params, clients, round, optimizer_state, adjustments, custom_inputs)
         # Only the sequential kernel updates buffers. The others are chosen only if the buffers are constant.
         if self._module_buffers is None or self.kernel_choice.is_sequential:

@@ -20,7 +20,7 @@ def main() -> int:
 
         garbage_collection.raise_gc_threshold()
         code = command_line()
-        garbage_collection.skip_final_collection()
+        garbage_collection.skip_garbage_collection_at_exit()
     except KeyboardInterrupt:
         sys.stderr.write("interrupted\n")
         code = 130

@@ -207,9 +207,9 @@ def compare(
     """
     _reject_call_during_import()
     from fedsim.study.compare import compare as run_all
-    from fedsim.study.compare import parse_target
+    from fedsim.study.compare import parse_target_metric_value
     from fedsim.study.personalization_variants import add_personalization_variants
-    from fedsim.study.search.tuning import TuningRequest
+    from fedsim.study.search.tuning import HyperparameterTuningOptions
     from fedsim.study.strategy_lists import load_scenario_with_strategies
 
     variants = strategies
@@ -221,9 +221,9 @@ def compare(
         seeds=seeds,
         out=None if out is None else os.fspath(out),
         baseline=baseline,
-        target=None if target is None else parse_target(target),
+        target=None if target is None else parse_target_metric_value(target),
         last=last,
-        tune=TuningRequest.from_options(tune, tune_seeds, tune_metric),
+        tune=HyperparameterTuningOptions.from_options(tune, tune_seeds, tune_metric),
         overwrite=overwrite,
         parallel=parallel,
         lanes=lanes,

@@ -8,7 +8,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from fedsim.core.client_hooks import OWN_MODEL, HookInputs, Rows, TrainedClients, TrainingAdjustments
+from fedsim.core.client_hooks import OWN_MODEL, ClientHookInputs, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Ids, Parameters, Population, Rule, Vector
 from fedsim.core.sums import UNSENT_PREFIX
 
@@ -39,7 +39,7 @@ class ClientModelState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ClientModelRule(Rule[ClientModelState]):
+class RuleWithPerClientModels(Rule[ClientModelState]):
     """Base class of strategies in which each client trains from its own model instead of from the server's.
 
     A client's update is its trained model minus its own starting model. After a round, the participants replace their
@@ -74,11 +74,11 @@ class ClientModelRule(Rule[ClientModelState]):
         """
         return np.flatnonzero(state.rounds == round - 1)
 
-    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
+    def before_training(self, lane: ClientHookInputs) -> TrainingAdjustments:
         """Start each client's training from its own model."""
         return TrainingAdjustments(start=lane.stored[OWN_MODEL], delta_from_start=True)
 
-    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
+    def after_training(self, lane: ClientHookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Store the trained model as the client's own, until the client receives the server's model."""
         start = lane.stored[OWN_MODEL]
         return {OWN_MODEL: start + trained.delta, OFFSET: start - lane.params}

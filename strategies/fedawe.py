@@ -32,11 +32,11 @@ from annotated_types import Gt
 
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL_OFFSET, ClientInstructions
 from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Sums, Vector
-from fedsim.strategies.client_models import OFFSET, ClientModelRule, ClientModelState
+from fedsim.strategies.client_models import OFFSET, ClientModelState, RuleWithPerClientModels
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedAWE(ClientModelRule):
+class FedAWE(RuleWithPerClientModels):
     """FedAWE: scale each update by the rounds since the client last participated (Xiang et al. 2024).
 
     >>> from fedsim.conformance import QuadraticProblem, simulate

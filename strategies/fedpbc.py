@@ -24,11 +24,11 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from fedsim.core.contracts import Cohort, LinearSum, Sums, Vector
-from fedsim.strategies.client_models import OFFSET, ClientModelRule, ClientModelState
+from fedsim.strategies.client_models import OFFSET, ClientModelState, RuleWithPerClientModels
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedPBC(ClientModelRule):
+class FedPBC(RuleWithPerClientModels):
     """FedPBC: clients keep training while they are unavailable, and only participants receive the average.
 
     >>> from fedsim.conformance import QuadraticProblem, simulate

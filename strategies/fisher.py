@@ -36,7 +36,7 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from fedsim.core.client_hooks import HookInputs, Rows, TrainedClients
+from fedsim.core.client_hooks import ClientHookInputs, Rows, TrainedClients
 from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rule, Sums, Vector
 
 MIN_FISHER = 1e-30
@@ -58,7 +58,7 @@ class Fisher(Rule[Population]):
 
     name: Literal["fisher"] = "fisher"
 
-    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
+    def after_training(self, lane: ClientHookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Return the vectors that the client sends: its Fisher information, and that information times its update."""
         assert trained.fisher is not None, "the Fisher information was requested but not computed"
         fisher = np.where(trained.fisher < MIN_FISHER, 0.0, trained.fisher).astype(trained.fisher.dtype)

@@ -58,7 +58,7 @@ class GossipState:
 
 
 @dataclass(frozen=True)
-class RoundMessages:
+class GossipExchangeResult:
     """The result of one round of gossip communication: which models each client averages, and message counts.
 
     Attributes
@@ -174,7 +174,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
 
     def exchange_messages(
         self, state: GossipState, world: EnvironmentInfo, round: int, present: Ids, trained: Ids
-    ) -> tuple[GossipState, RoundMessages]:
+    ) -> tuple[GossipState, GossipExchangeResult]:
         """Send the trained clients' models to their neighbors. Return the next state, and what each client averages."""
         graph = self.get_graph(world, round)
         sending = np.isin(graph.senders, trained)
@@ -201,7 +201,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
         )
         after = pending.select(np.flatnonzero(~merging))
         before = np.count_nonzero(state.pending.arrival >= round)  # in flight at the start of the round
-        exchange = RoundMessages(
+        exchange = GossipExchangeResult(
             rows=rows,
             delayed=after.select(np.flatnonzero(after.sent == round)),
             attempted=attempted,

@@ -86,7 +86,7 @@ class CustomTrainingFactory(Protocol):
         """Return a few words that name the custom training code in the log."""
 
 
-class CustomKernel:
+class UserTrainingCodeKernel:
     """Trains clients one at a time with the user's own training code (`client.work`) or Flower app (`client.app`)."""
 
     name = "custom"

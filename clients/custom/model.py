@@ -14,7 +14,7 @@ from fedsim.clients.kernels.data_loading import copy_to_tensor
 from fedsim.core import Layout
 from fedsim.core.contracts import Parameters
 from fedsim.models.modules import random_generators
-from fedsim.models.modules.attribute_snapshot import AttributeSnapshot
+from fedsim.models.modules.attribute_snapshot import ModuleAttributeSnapshot
 from fedsim.models.modules.buffers import ModuleBuffers, set_training_mode
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.shared_frozen_weights import are_tensors_bitwise_equal
@@ -56,7 +56,7 @@ class FlatVectorModule:
         self._frozen_in_shared_memory = [
             (value, self._shared_frozen[name]) for name, value in frozen.items() if name in self._shared_frozen
         ]
-        self._initial_attributes = AttributeSnapshot(module)
+        self._initial_attributes = ModuleAttributeSnapshot(module)
         self._changing_buffers: tuple[str, ...] | None = None
 
     def load(self, start: Parameters) -> None:
@@ -162,7 +162,7 @@ class FlatVectorModule:
         joined: Parameters = torch.cat(parts).cpu().numpy()
         return joined
 
-    def require_finite(self, delta: npt.NDArray[np.float32], where: str) -> npt.NDArray[np.float32]:
+    def require_finite_update(self, delta: npt.NDArray[np.float32], where: str) -> npt.NDArray[np.float32]:
         """Return a client's update unchanged, after checking that it contains no NaN or infinity.
 
         Raises

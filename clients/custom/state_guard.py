@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.plugins.errors import PluginError
-from fedsim.plugins.object_state import find_changed_variable_names, fingerprint_state, hash_module_variables
+from fedsim.plugins.object_state import find_changed_variable_names, hash_module_variables, hash_variables
 
 
 @contextmanager
@@ -73,5 +73,5 @@ def _hash_attributes_and_globals(owner: Any) -> dict[str, bytes]:
     The keys are the names that error messages show.
     """
     class_attributes = {name: value for name, value in vars(type(owner)).items() if not name.startswith("__")}
-    hashes = fingerprint_state(class_attributes | getattr(owner, "__dict__", {}))
+    hashes = hash_variables(class_attributes | getattr(owner, "__dict__", {}))
     return {f"self.{name}": digest for name, digest in hashes.items()} | hash_module_variables(owner)

@@ -31,7 +31,7 @@ from fedsim.data import QuadraticData
 from fedsim.data.lazy import ExampleError
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError, format_error, wrap_user_error
 from fedsim.plugins.randomness import rejecting_unseeded_generators, restoring_global_generators
-from fedsim.plugins.reference import locate_definition
+from fedsim.plugins.reference import find_definition_file_and_line
 from fedsim.plugins.training_method import find_optional_train_arguments
 
 RANDOM_KEY_TAG = 3
@@ -163,7 +163,7 @@ class _UserTrainingAdapter:
             self._source = _QuadraticExampleSource(data, model.device)
         else:
             self._source = create_example_source(data, model.device)
-        self._location = locate_definition(user_object.train)
+        self._location = find_definition_file_and_line(user_object.train)
         self._optional_arguments = find_optional_train_arguments(user_object.train)
 
     def train(
@@ -204,7 +204,7 @@ class _UserTrainingAdapter:
         if returned is not None and returned is not self._model.module:
             if not isinstance(returned, nn.Module):
                 text = f"personalize must return a module or None, but returned a {type(returned).__name__}"
-                raise PluginError(f"{locate_definition(method)}: {text}")
+                raise PluginError(f"{find_definition_file_and_line(method)}: {text}")
             self._convert_to_delta(
                 returned, model[: self._model.layout.size]
             )  # This loads the returned module's tensors.
@@ -279,7 +279,7 @@ class _UserTrainingAdapter:
         with self._seed_and_check_user_code(client, round):
             # A new generator with the same key draws the same directions, so they need not be sent.
             delta = self._user_object.restore(scalars, params, batches.lr, self._make_random_generator(client, round))
-        return self._model.require_finite(self._convert_to_delta(delta, params), self._location)
+        return self._model.require_finite_update(self._convert_to_delta(delta, params), self._location)
 
     def _replay_update_from_saved_scalars(
         self, client: int, round: int, batches: ClientBatches, params: Parameters
@@ -318,7 +318,7 @@ class _UserTrainingAdapter:
             # With scalars this is a placeholder, which `train` replaces with the rebuilt update.
             params
             if returned.scalars is not None
-            else self._model.require_finite(self._convert_to_delta(returned.delta, params), self._location)
+            else self._model.require_finite_update(self._convert_to_delta(returned.delta, params), self._location)
         )
         return CustomTrainingResult(
             delta,

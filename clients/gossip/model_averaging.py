@@ -57,7 +57,7 @@ class ParameterTensorSlices:
         return ParameterTensorSlices(
             tuple(layout.names[k] for k in chosen),
             tuple(slice(starts[k], starts[k + 1]) for k in chosen),
-            layout.total_size,
+            layout.num_param_and_buffer_elements,
         )
 
     @property
@@ -67,14 +67,14 @@ class ParameterTensorSlices:
 
 
 @dataclass(frozen=True)
-class TensorMoments:
+class TensorMeansAndVariances:
     """The mean and the variance of the entries of each parameter tensor in several models, as (models, tensors)."""
 
     means: Matrix
     variances: Matrix
 
 
-def compute_tensor_means_and_variances(models: Models, tensors: ParameterTensorSlices) -> TensorMoments:
+def compute_tensor_means_and_variances(models: Models, tensors: ParameterTensorSlices) -> TensorMeansAndVariances:
     """Compute the mean and variance of the entries of each given parameter tensor, for each row of `models`.
 
     A variance that is only rounding error is set to zero.
@@ -89,7 +89,7 @@ def compute_tensor_means_and_variances(models: Models, tensors: ParameterTensorS
             as_float64 -= means[block, k, None]
             variances[block, k] = np.einsum("ij,ij->i", as_float64, as_float64) / as_float64.shape[1]
     variances[variances <= ROUNDING_VARIANCE_RATIO * means**2] = 0.0
-    return TensorMoments(means, variances)
+    return TensorMeansAndVariances(means, variances)
 
 
 @dataclass(frozen=True)
@@ -128,7 +128,7 @@ class AveragingVarianceStatistics:
     vanished: npt.NDArray[np.bool_]
 
 
-def merge_models(
+def average_neighbor_models(
     rows: Sequence[ModelAveragingInputs], out: Models, tensors: ParameterTensorSlices, *, correct: bool
 ) -> AveragingVarianceStatistics:
     """Compute each gossip client's weighted average of its own and its neighbors' models, into its row of `out`.

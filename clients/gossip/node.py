@@ -19,9 +19,9 @@ from fedsim.clients.gossip.model_averaging import (
     AveragingVarianceStatistics,
     ModelAveragingInputs,
     ParameterTensorSlices,
-    TensorMoments,
+    TensorMeansAndVariances,
+    average_neighbor_models,
     compute_tensor_means_and_variances,
-    merge_models,
 )
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
@@ -69,7 +69,7 @@ class ModelsSentToNeighbors:
 
 
 @dataclass(frozen=True)
-class ModelSum:
+class SumOfGossipClientModels:
     """The sum of the models of one group of gossip clients, from which evaluation computes the mean of all models."""
 
     total: Vector
@@ -133,11 +133,11 @@ class GossipNode:
         self._stale = np.zeros(len(self.clients), bool)
         self._undo_record: _RoundRollbackState | None = None
 
-    def _compute_tensor_moments(self, models: Models) -> TensorMoments:
+    def _compute_tensor_moments(self, models: Models) -> TensorMeansAndVariances:
         if self._measures_variance:
             return compute_tensor_means_and_variances(models, self.tensors)
         zeros = np.zeros((len(models), len(self.tensors.slices)))
-        return TensorMoments(zeros, zeros.copy())
+        return TensorMeansAndVariances(zeros, zeros.copy())
 
     def _find_local_client_indices(self, clients: Ids) -> Ids:
         return clients // self.settings.num_nodes
@@ -225,7 +225,7 @@ class GossipNode:
         inputs = [self._collect_models_to_average(round, rows, k, published) for k in range(len(rows.clients))]
         out = np.empty((len(inputs), self.tensors.size), np.float32)
         tensors = self.tensors if self._measures_variance else ParameterTensorSlices((), (), self.tensors.size)
-        merged = merge_models(inputs, out, tensors, correct=self.settings.restores_variance)
+        merged = average_neighbor_models(inputs, out, tensors, correct=self.settings.restores_variance)
         self._delete_unneeded_delayed_models(round, rows)
         for sender, uses in zip(*(part.tolist() for part in delayed), strict=True):
             # Copy the rows, because a view would keep all models of the sender's node in memory.
@@ -304,15 +304,15 @@ class GossipNode:
             "vanished": merged.vanished.sum(axis=0).tolist(),
         }
 
-    def sum_models(self) -> ModelSum:
+    def sum_models(self) -> SumOfGossipClientModels:
         """Return the sum of the models of this node's gossip clients, added in order of client ID."""
         total = np.zeros(self.tensors.size)
         for model in self.models:
             total += model
-        return ModelSum(total)
+        return SumOfGossipClientModels(total)
 
     def evaluate_models(
-        self, clients: Ids, published: Mapping[int, ModelSum]
+        self, clients: Ids, published: Mapping[int, SumOfGossipClientModels]
     ) -> tuple[dict[str, Any], dict[str, Vector]]:
         """Evaluate the models of some gossip clients. Return a report, and each metric with one value per client.
 
@@ -374,7 +374,7 @@ class GossipNode:
             self.completed_rounds = arrays.get("taken", self.completed_rounds)
             # Use the saved variances. After a merge they equal the target, and recomputing them would round
             # differently.
-            self.moments = TensorMoments(self._compute_tensor_moments(self.models).means, arrays["variances"])
+            self.moments = TensorMeansAndVariances(self._compute_tensor_moments(self.models).means, arrays["variances"])
             self._stale[:] = True
             if "waiting" in arrays:
                 models, means, variances = (arrays[f"waiting.{name}"] for name in ("model", "means", "variances"))

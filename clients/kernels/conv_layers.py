@@ -308,7 +308,7 @@ class WindowConvolution:
     copy, and the matrix is less narrow.
 
     The output is (4, batch, filters, height / 2, width / 2), with the examples last in memory.
-    `PoolingOfGroupedWindows` reduces its first axis. `image` is the input's shape (channels, height, width), and
+    `PoolingAfterWindowConvolution` reduces its first axis. `image` is the input's shape (channels, height, width), and
     `filters` is the weight's shape.
     """
 
@@ -361,7 +361,7 @@ class WindowConvolution:
 
 
 @dataclass(frozen=True)
-class PoolingOfGroupedWindows:
+class PoolingAfterWindowConvolution:
     """A 2x2 max or average (`mean`) pooling layer for convolution outputs that are already grouped by pooling window.
 
     `WindowConvolution` produces its outputs in this form.
@@ -396,7 +396,15 @@ class PoolingOfGroupedWindows:
         return y.as_strided(x.shape[1:], strides), backward
 
 
-BATCHABLE_LAYERS = (Dense, ConvolutionBias, Relu, Reshape, AutogradLayer, WindowConvolution, PoolingOfGroupedWindows)
+BATCHABLE_LAYERS = (
+    Dense,
+    ConvolutionBias,
+    Relu,
+    Reshape,
+    AutogradLayer,
+    WindowConvolution,
+    PoolingAfterWindowConvolution,
+)
 """The types of layers that can train several clients in one batched operation."""
 
 

@@ -28,7 +28,7 @@ from fedsim.clients.kernels.conv_layers import (
     Layer,
     Pool2x2,
     PooledConvolution,
-    PoolingOfGroupedWindows,
+    PoolingAfterWindowConvolution,
     Relu,
     Reshape,
     WindowConvolution,
@@ -105,7 +105,7 @@ class _AbortFxTracingOnRealTensor(TorchFunctionMode):
 
 
 @dataclass(frozen=True)
-class LayerChain:
+class TracedLayerSequence:
     """A convolutional network as a plain sequence of layers with hand-written backward passes.
 
     The backward pass ends at `layers[first_trainable]`, the first layer that has a parameter.
@@ -134,8 +134,8 @@ class LayerChain:
         return x, passes
 
 
-def trace_layer_chain(module: nn.Module, input_shape: tuple[int, ...]) -> LayerChain | None:
-    """Express a module as a plain sequence of supported layers (a `LayerChain`), or return None if that is impossible.
+def trace_module_into_layer_sequence(module: nn.Module, input_shape: tuple[int, ...]) -> TracedLayerSequence | None:
+    """Express a module as a plain sequence of supported layers (a `TracedLayerSequence`), or return None if that is impossible.
 
     The chain matches the module in its current mode, train or eval.
 
@@ -157,7 +157,7 @@ def trace_layer_chain(module: nn.Module, input_shape: tuple[int, ...]) -> LayerC
             return None
 
 
-def _build_layer_chain(module: nn.Module, x: Tensor) -> LayerChain:
+def _build_layer_chain(module: nn.Module, x: Tensor) -> TracedLayerSequence:
     """Trace a module into a sequence of layers, and check that the layers reproduce its output on the batch `x`."""
     random_generators.seed_global_generators(_TRIAL_SEED)
     expected, rng_state = module(x.clone()), torch.get_rng_state()
@@ -319,7 +319,7 @@ def _bind_fx_node_arguments(node: fx.Node) -> Callable[[Tensor], Tensor]:
 
 def _reorder_layers_for_speed(
     layers: list[Layer], images: dict[int, tuple[int, ...]], weights: Sequence[Tensor]
-) -> LayerChain:
+) -> TracedLayerSequence:
     """Speed up a convolutional network: move max pooling early, and choose each convolution's fastest implementation.
 
     The choice depends only on shapes.
@@ -338,7 +338,7 @@ def _reorder_layers_for_speed(
             layers[depth:] = _choose_fastest_convolution(
                 layer, layers[depth + 1 :], images[layer.weight], weights[layer.weight]
             )
-    return LayerChain(tuple(layers), first)
+    return TracedLayerSequence(tuple(layers), first)
 
 
 def _commutes_with_max_pool(layer: Layer) -> bool:
@@ -371,7 +371,7 @@ def _choose_fastest_convolution(
     # passes are weak: with few channels, and most of all for the input gradient, which the first layer does not need.
     if min(height, width) >= 5 and channels * filters <= (12 if layer.is_first else 200):
         windows = WindowConvolution(layer, image, weight.shape)
-        return [windows, *rest[:between], PoolingOfGroupedWindows(pool.mean), *rest[between + 1 :]]
+        return [windows, *rest[:between], PoolingAfterWindowConvolution(pool.mean), *rest[between + 1 :]]
     if between == 0 and not pool.mean:
         # The sparse weight gradient needs rows that fill SIMD vectors, and many windows per sum.
         return [PooledConvolution(layer, sparse=channels >= 16 and image[1] * image[2] >= 100), *rest[1:]]

@@ -5,7 +5,7 @@
 - `tuned_sequential` trains any other network with autograd. It uses the channels-last format if that is safe, and
   Winograd's algorithm for layers with many channels.
 
-`choose_forward_function` gives evaluation the same speedups.
+`choose_evaluation_forward_fn` gives evaluation the same speedups.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from fedsim.clients.kernels.conv_layers import (
     may_module_crash_in_channels_last,
     to_channels_last,
 )
-from fedsim.clients.kernels.convnet_tracing import LayerChain, trace_layer_chain
+from fedsim.clients.kernels.convnet_tracing import TracedLayerSequence, trace_module_into_layer_sequence
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches
 from fedsim.clients.kernels.sequential import SequentialKernel
-from fedsim.clients.kernels.stacked_parameters import StackedParameters
+from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
 from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.building import list_trainable_parameters
@@ -53,10 +53,12 @@ class ConvnetTrainingStepper:
 
     name = "convolution"
 
-    def __init__(self, chain: LayerChain) -> None:
+    def __init__(self, chain: TracedLayerSequence) -> None:
         self._chain, self._loss = chain, CrossEntropy()
 
-    def step(self, stacked: StackedParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings) -> Tensor:
+    def step(
+        self, stacked: StackedClientParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings
+    ) -> Tensor:
         """Take one local training step of a convolutional network for several clients. Return their batch losses."""
         state = _create_forward_backward_state(stacked.weights, stacked, update, lane=batch.x.shape[:1])
         logits, passes = self._chain.forward(batch.x, state)
@@ -67,7 +69,10 @@ class ConvnetTrainingStepper:
 
 
 def _create_forward_backward_state(
-    weights: Sequence[Tensor], stacked: StackedParameters, update: OptimizerStepSettings, lane: tuple[int, ...] = ()
+    weights: Sequence[Tensor],
+    stacked: StackedClientParameters,
+    update: OptimizerStepSettings,
+    lane: tuple[int, ...] = (),
 ) -> ForwardBackwardState:
     """Create the object that holds a convolutional network's weights and gradients during one local training step.
 
@@ -84,7 +89,7 @@ def _run_layer_backward_passes(passes: list[BackwardFunction], error: Tensor) ->
 
 
 def _apply_stored_gradients(
-    state: ForwardBackwardState, stacked: StackedParameters, update: OptimizerStepSettings
+    state: ForwardBackwardState, stacked: StackedClientParameters, update: OptimizerStepSettings
 ) -> None:
     """Update the model's weights with the gradients that the hand-written backward pass has stored."""
     if state.sgd_rate is None:
@@ -105,14 +110,14 @@ class ConvolutionKernel(SequentialKernel):
 
     name = "convolution"
 
-    def __init__(self, chain: LayerChain, *arguments: Any, **options: Any) -> None:
+    def __init__(self, chain: TracedLayerSequence, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._chain = chain
         self._is_random = self._loss.is_custom or chain.has_dropout
 
     def _take_optimizer_step(
-        self, stacked: StackedParameters, update: OptimizerStepSettings, x: Tensor, y: Tensor, key: int
-    ) -> tuple[StackedParameters, Tensor]:
+        self, stacked: StackedClientParameters, update: OptimizerStepSettings, x: Tensor, y: Tensor, key: int
+    ) -> tuple[StackedClientParameters, Tensor]:
         if x.shape[0] > MAX_EXAMPLES_PER_PASS:  # The gradients of the parts must be stored and summed.
             return super()._take_optimizer_step(stacked, update, x, y, key)
         if self._is_random:
@@ -222,12 +227,14 @@ def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> b
         return False
 
 
-def choose_forward_function(module: nn.Module, kernel: str, input_shape: tuple[int, ...]) -> Callable[[Tensor], Tensor]:
+def choose_evaluation_forward_fn(
+    module: nn.Module, kernel: str, input_shape: tuple[int, ...]
+) -> Callable[[Tensor], Tensor]:
     """Return the function that computes a module's output during evaluation, with the same speedups as in training.
 
     `kernel` is the name of the implementation of local training. Without speedups, the result is the module itself.
     """
-    chain = trace_layer_chain(module, input_shape) if kernel == ConvolutionKernel.name else None
+    chain = trace_module_into_layer_sequence(module, input_shape) if kernel == ConvolutionKernel.name else None
     if (
         chain is not None and not chain.has_dropout
     ):  # Dropout that stays on in eval mode draws a mask for the whole batch.

@@ -35,7 +35,7 @@ def copy_to_tensor(array: npt.NDArray[Any], device: torch.device) -> Tensor:
     """Copy a float32, int64 or uint8 array into a new tensor on the device.
 
     The rounding of a matrix product depends on the alignment of its operands. PyTorch's allocations are aligned, but an
-    array from a message may have any address. The array may already be on the GPU (`DeviceArray`).
+    array from a message may have any address. The array may already be on the GPU (`NumpyLikeGpuArray`).
     """
     if (tensor := get_gpu_tensor(array)) is not None:
         return tensor.to(device, copy=True, memory_format=torch.contiguous_format)
@@ -61,7 +61,7 @@ def as_readonly_tensor(array: npt.NDArray[Any], device: torch.device) -> Tensor:
         return torch.from_numpy(array)
 
 
-class ReusableMatrix:
+class PerClientScratchMatrix:
     """A float32 scratch matrix with `width` columns and one row per client, reused so that rounds need not allocate.
 
     The matrix grows when more rows are needed.
@@ -87,11 +87,11 @@ class ExampleSource(Protocol):
         """The number of training examples of each client."""
 
     @property
-    def example_bytes(self) -> int:
+    def bytes_per_example(self) -> int:
         """The size in bytes of one example's features as float32."""
 
     @property
-    def black_pixel(self) -> Tensor | None:
+    def normalized_black_pixel_value(self) -> Tensor | None:
         """The value of a black pixel in each channel after normalization, or None if images are not normalized."""
 
     @property
@@ -222,7 +222,7 @@ class LocalStepMinibatches:
     example_weights: Tensor
 
 
-def iterate_lane_steps(
+def iterate_minibatches_per_local_step(
     source: ExampleSource,
     clients: Ids,
     batches: Batches,
@@ -273,7 +273,7 @@ def iterate_client_batches(
             yield x[0] if is_fresh else x[0, rows].clone(), y[0, rows].clone()
 
 
-def may_read_examples_randomly(source: ExampleSource) -> bool:
+def may_apply_random_transforms(source: ExampleSource) -> bool:
     """Return whether reading examples from `source` may be random, as with a dataset that applies random transforms."""
     return isinstance(source, CpuExampleSource) and source.seeded_data is not None
 
@@ -298,7 +298,7 @@ def _group_steps_into_data_loading_ranges(source: ExampleSource, steps: int, exa
 
     For a lazily loaded dataset, each range is a single step.
     """
-    chunk = 1 if _is_lazy_dataset(source) else max(1, _GATHER_BYTES // max(1, examples * source.example_bytes))
+    chunk = 1 if _is_lazy_dataset(source) else max(1, _GATHER_BYTES // max(1, examples * source.bytes_per_example))
     return [slice(first, min(first + chunk, steps)) for first in range(0, steps, chunk)]
 
 
@@ -319,7 +319,12 @@ def _load_minibatch_blocks(
         else:
             positions = batches.positions[rows, part]
             images = x.view(*positions.shape, *x.shape[2:])
-            yield augment.apply(images, clients, part.start, positions, source.black_pixel).view(x.shape), y
+            yield (
+                augment.apply(images, clients, part.start, positions, source.normalized_black_pixel_value).view(
+                    x.shape
+                ),
+                y,
+            )
 
 
 def _gather_minibatch_block_examples(

@@ -14,17 +14,21 @@ from torch import Tensor
 
 from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.batches import Batches, draw_batches
-from fedsim.clients.device_arrays import Array, as_array, as_tensor
+from fedsim.clients.device_arrays import Array, view_array_as_tensor, view_tensor_as_array
 from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.data_loading import (
     ExampleSource,
-    ReusableMatrix,
+    PerClientScratchMatrix,
     as_readonly_tensor,
     copy_to_tensor,
     create_example_source,
 )
-from fedsim.clients.kernels.stacked_parameters import StackedParameters, join_optimizer_state, split_optimizer_state
+from fedsim.clients.kernels.stacked_parameters import (
+    StackedClientParameters,
+    flatten_optimizer_state,
+    unflatten_optimizer_state,
+)
 from fedsim.clients.kernels.step_hook import TrainingStepWithHook
 from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core import ClientData, Layout, LocalTrainingConfig
@@ -41,7 +45,7 @@ class BatchedTrainingStepper(Protocol):
         """The name of this implementation of local training, as shown in logs and summaries."""
 
     def step(
-        self, stacked: StackedParameters, batch: data_loading.LocalStepMinibatches, update: OptimizerStepSettings
+        self, stacked: StackedClientParameters, batch: data_loading.LocalStepMinibatches, update: OptimizerStepSettings
     ) -> Tensor:
         """Update the clients' parameters by one step, and return each client's batch loss before the step."""
 
@@ -65,12 +69,12 @@ class LaneKernel:
         self.name = stepper.name
         self.stepper, self.layout = stepper, layout
         self.source, self.work, self.seed, self.device = create_example_source(data, device), work, seed, device
-        self._weights = [ReusableMatrix(size, device) for size in layout.sizes]
+        self._weights = [PerClientScratchMatrix(size, device) for size in layout.sizes]
         self.step_settings = OptimizerStepSettings.from_config(work)
         self._optimizer = self.step_settings.optimizer
         self._num_slots = self._optimizer.num_state_vectors
-        self._slots = [[ReusableMatrix(size, device) for _ in range(self._num_slots)] for size in layout.sizes]
-        self._deltas = ReusableMatrix(layout.size, device)
+        self._slots = [[PerClientScratchMatrix(size, device) for _ in range(self._num_slots)] for size in layout.sizes]
+        self._deltas = PerClientScratchMatrix(layout.size, device)
 
     def train(
         self,
@@ -137,8 +141,8 @@ class LaneKernel:
                 active = (
                     stacked if count == len(clients) else stacked.select_first_clients(count)
                 )  # Finished clients are last.
-                losses[:count].add_(step(active, batch, update.for_step(number)))
-            rows = self._deltas.get_rows(len(clients)) if out is None else as_tensor(out)
+                losses[:count].add_(step(active, batch, update.for_local_step(number)))
+            rows = self._deltas.get_rows(len(clients)) if out is None else view_array_as_tensor(out)
             deltas, slots = self._extract_client_updates(stacked, rows)  # (C, d), (C, slots * d), most steps first
         original_order = slice(None) if order is None else np.argsort(order)  # the inverse of a permutation
         return LaneResult(
@@ -149,7 +153,7 @@ class LaneKernel:
             examples=batches.examples,
             optimizer_state=None
             if slots is None
-            else join_optimizer_state(self._optimizer, slots[original_order], steps, optimizer_state),
+            else flatten_optimizer_state(self._optimizer, slots[original_order], steps, optimizer_state),
         )
 
     def _iterate_local_steps(
@@ -157,8 +161,8 @@ class LaneKernel:
     ) -> Iterator[data_loading.LocalStepMinibatches]:
         augment = TrainingImageAugmenter(self.work.augment, self.seed, round) if self.work.augment else None
         if order is None:
-            return data_loading.iterate_lane_steps(source, clients, batches, self.device, augment)
-        return data_loading.iterate_lane_steps(
+            return data_loading.iterate_minibatches_per_local_step(source, clients, batches, self.device, augment)
+        return data_loading.iterate_minibatches_per_local_step(
             source, clients[order], batches.select_clients(order), self.device, augment
         )
 
@@ -169,7 +173,7 @@ class LaneKernel:
         count: int,
         order: Ids | None,
         shift: tuple[Tensor, ...],
-    ) -> StackedParameters:
+    ) -> StackedClientParameters:
         """Copy the clients' starting parameters and optimizer states into reusable tensors, before they train together.
 
         `order` holds the indices that sort the clients by their number of local steps.
@@ -177,7 +181,7 @@ class LaneKernel:
         flat = self._reorder_client_rows(params[None] if params.ndim == 1 else params, order)
         vectors, earlier_steps = None, None
         if optimizer_state is not None and self._num_slots:
-            stored_vectors, steps = split_optimizer_state(optimizer_state, self.layout.size, self._num_slots)
+            stored_vectors, steps = unflatten_optimizer_state(optimizer_state, self.layout.size, self._num_slots)
             vectors = self._reorder_client_rows(stored_vectors, order)
             if steps is not None:
                 earlier_steps = self._sort_clients_as_readonly_tensor(steps, order)
@@ -192,7 +196,7 @@ class LaneKernel:
                 # The buffer still holds the values of the previous lane.
                 row.zero_() if vectors is None else row.copy_(vectors[:, slot, columns])
             slots.append(tuple(row.view(-1, *shape) for row in rows))
-        return StackedParameters(tuple(weights), tuple(starts), tuple(slots), earlier_steps, shift)
+        return StackedClientParameters(tuple(weights), tuple(starts), tuple(slots), earlier_steps, shift)
 
     def _split_into_parameter_tensors(self, flat: Tensor) -> tuple[Tensor, ...]:
         """Split flat vectors, one row per client, into views with the shapes of the model's parameter tensors."""
@@ -212,7 +216,7 @@ class LaneKernel:
         return as_readonly_tensor(rows if order is None else rows[order], self.device)
 
     def _extract_client_updates(
-        self, stacked: StackedParameters, deltas: Tensor
+        self, stacked: StackedClientParameters, deltas: Tensor
     ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32] | None]:
         """Return each client's update (trained minus starting parameters) and its optimizer's state vectors, if any."""
         parts = torch.split(deltas, list(self.layout.sizes), dim=1)
@@ -220,8 +224,8 @@ class LaneKernel:
             # A parameter may be a scalar. `start` is (1, ...) if all clients started from the same model.
             torch.sub(weight.unsqueeze(-1).flatten(1), start.unsqueeze(-1).flatten(1), out=part)
         if not self._num_slots:
-            return as_array(deltas), None
+            return view_tensor_as_array(deltas), None
         slot_vectors = torch.cat(
             [slot.unsqueeze(-1).flatten(1) for slots in zip(*stacked.slots, strict=True) for slot in slots], dim=1
         )
-        return as_array(deltas), as_array(slot_vectors)
+        return view_tensor_as_array(deltas), view_tensor_as_array(slot_vectors)

@@ -26,17 +26,17 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.batches import Batches, BatchSizes, draw_batches
-from fedsim.clients.device_arrays import as_array, as_tensor
+from fedsim.clients.device_arrays import view_array_as_tensor, view_tensor_as_array
 from fedsim.clients.kernels.base import Kernel, LaneResult
-from fedsim.clients.kernels.data_loading import LocalStepMinibatches, as_readonly_tensor, may_read_examples_randomly
+from fedsim.clients.kernels.data_loading import LocalStepMinibatches, as_readonly_tensor, may_apply_random_transforms
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.stacked_mlp import (
     MlpTrainingStepper,
     MultiLaneCrossEntropy,
     detect_simd_width,
-    find_examples_outside_simd_vectors,
+    find_examples_left_over_by_simd,
 )
-from fedsim.clients.kernels.stacked_parameters import StackedParameters
+from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
 from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core import Layout
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
@@ -94,12 +94,12 @@ class Lane:
         return result
 
     @property
-    def is_full(self) -> bool:
+    def has_max_clients(self) -> bool:
         """Whether this group of clients (lane) has the maximum number of clients that may train in one batch."""
         return len(self.clients) >= self.capacity
 
 
-class MultiPhaseKernel(ABC):
+class MultiPhaseTrainingKernel(ABC):
     """Runs local training that has several phases, such as training first the model's head and then its body.
 
     Personalization methods use this. Each phase is an ordinary local training. Two groups of clients can train as one
@@ -110,7 +110,7 @@ class MultiPhaseKernel(ABC):
 
     @abstractmethod
     def train_together(
-        self, lanes: Sequence[Lane], adjustments: Sequence[TrainingAdjustments], batcher: LaneBatcher
+        self, lanes: Sequence[Lane], adjustments: Sequence[TrainingAdjustments], batcher: MultiLaneTrainer
     ) -> list[LaneResult]:
         """Train several groups of clients (lanes) at once, with results bitwise identical to training each alone.
 
@@ -119,7 +119,7 @@ class MultiPhaseKernel(ABC):
 
 
 @dataclass(frozen=True, eq=False)
-class LaneSplitter:
+class ClientsToLanesSplitter:
     """Splits a round's clients into groups (lanes) of at most `capacity` clients that train in one batched operation.
 
     `kernel` is the implementation of local training. `clip_norm` is the norm to which each client's update is clipped,
@@ -152,16 +152,16 @@ class LaneSplitter:
         ]
 
 
-class LaneBatcher:
+class MultiLaneTrainer:
     """Trains several small groups of clients (lanes) in one batch, and reuses its buffers between rounds."""
 
     def __init__(self) -> None:
         self._pool = np.empty((0, 0), np.float32)
         self._shared_kernels: dict[tuple[Layout, OptimizerStepSettings], LaneKernel] = {}
 
-    def train(self, lanes: Sequence[Lane]) -> LaneResults:
+    def train(self, lanes: Sequence[Lane]) -> LazyLaneTrainingResults:
         """Return the training results of several groups of clients. Each group trains when its result is first read."""
-        return LaneResults(self, lanes)
+        return LazyLaneTrainingResults(self, lanes)
 
     def get_cached_equivalent_kernel(self, kernel: LaneKernel) -> LaneKernel:
         """Return a cached local training implementation (kernel) equivalent to `kernel`, to reuse its allocated memory.
@@ -170,23 +170,23 @@ class LaneBatcher:
         """
         return self._shared_kernels.setdefault((kernel.layout, kernel.step_settings), kernel)
 
-    def get_output_buffer(self, rows: int, size: int, device: torch.device) -> npt.NDArray[np.float32]:
+    def get_buffer_for_client_updates(self, rows: int, size: int, device: torch.device) -> npt.NDArray[np.float32]:
         """Return a reusable array (rows, size) for clients' updates.
 
         The array from the previous call becomes invalid.
         """
-        if self._pool.size < rows * size or as_tensor(self._pool).device.type != device.type:
-            self._pool = as_array(torch.empty((rows * size, 1), dtype=torch.float32, device=device))
+        if self._pool.size < rows * size or view_array_as_tensor(self._pool).device.type != device.type:
+            self._pool = view_tensor_as_array(torch.empty((rows * size, 1), dtype=torch.float32, device=device))
         return self._pool.reshape(-1)[: rows * size].reshape(rows, size)
 
 
-class LaneResults:
+class LazyLaneTrainingResults:
     """The local training results of several groups of clients (lanes). A group trains when its result is first read.
 
     Read the results in order. Reading one result may overwrite the earlier ones.
     """
 
-    def __init__(self, batcher: LaneBatcher, lanes: Sequence[Lane]) -> None:
+    def __init__(self, batcher: MultiLaneTrainer, lanes: Sequence[Lane]) -> None:
         self._batcher, self._lanes = batcher, lanes
         self._ready: dict[int, LaneResult | Exception] = {}
         self._lane_seconds: dict[int, float] = {}
@@ -223,9 +223,11 @@ class LaneResults:
     def _train_next_lanes(self, first: int) -> dict[int, LaneResult | Exception]:
         """Train as many groups of clients (lanes) in one batch as memory allows, starting at index `first`."""
         lane = self._lanes[first]
-        if isinstance(lane.kernel, MultiPhaseKernel) and not lane.is_full:
+        if isinstance(lane.kernel, MultiPhaseTrainingKernel) and not lane.has_max_clients:
             return self._train_personalized_lanes(first, lane.kernel)
-        numbers = [] if lane.is_full or not can_join_lanes(lane.kernel) else self._find_lanes_to_train_together(first)
+        numbers = (
+            [] if lane.has_max_clients or not can_join_lanes(lane.kernel) else self._find_lanes_to_train_together(first)
+        )
         if len(numbers) < 2:
             return {first: lane.train_separately(lane.adjustments)}
         results = train_joined_lanes([self._lanes[number] for number in numbers], self._batcher)
@@ -240,17 +242,26 @@ class LaneResults:
             lane = self._lanes[number]
             rows += len(lane.clients)
             # Results are read in order, so the search ends at the first lane that cannot be joined.
-            if len(lane.params) != size or rows > max_clients or lane.is_full or not can_join_lanes(lane.kernel):
+            if (
+                len(lane.params) != size
+                or rows > max_clients
+                or lane.has_max_clients
+                or not can_join_lanes(lane.kernel)
+            ):
                 break
             numbers.append(number)
         return numbers
 
-    def _train_personalized_lanes(self, first: int, kernel: MultiPhaseKernel) -> dict[int, LaneResult | Exception]:
+    def _train_personalized_lanes(
+        self, first: int, kernel: MultiPhaseTrainingKernel
+    ) -> dict[int, LaneResult | Exception]:
         """Train consecutive groups of clients (lanes) that use one personalization method, from index `first` on."""
         lead, lanes, rows = self._lanes[first], [], 0
         for lane in self._lanes[first:]:
             rows += len(lane.clients)
-            related = isinstance(lane.kernel, MultiPhaseKernel) and lane.kernel.batching_key is kernel.batching_key
+            related = (
+                isinstance(lane.kernel, MultiPhaseTrainingKernel) and lane.kernel.batching_key is kernel.batching_key
+            )
             if not related or lane.round != lead.round or rows > lead.capacity:
                 break
             lanes.append(lane)
@@ -275,7 +286,7 @@ def can_join_lanes(kernel: Kernel) -> bool:
         and kernel.step_settings.is_heavy_ball
         # Random draws are seeded by the client's id, and a joined batch knows only row numbers.
         and not kernel.work.augment
-        and not may_read_examples_randomly(kernel.source)
+        and not may_apply_random_transforms(kernel.source)
         and (
             detect_simd_width() is not None
             if kernel.device.type == "cpu"
@@ -304,12 +315,12 @@ class _LaneWithMinibatches(NamedTuple):
     adjustments: TrainingAdjustments
 
 
-def train_joined_lanes(lanes: Sequence[Lane], batcher: LaneBatcher) -> list[LaneResult | Exception]:
+def train_joined_lanes(lanes: Sequence[Lane], batcher: MultiLaneTrainer) -> list[LaneResult | Exception]:
     """Train several groups of clients (lanes), and join compatible groups into one batch for speed.
 
     All groups must have the same model size. Return each group's result or exception, in the order of `lanes`.
     """
-    pool = batcher.get_output_buffer(
+    pool = batcher.get_buffer_for_client_updates(
         sum(len(lane.clients) for lane in lanes), lanes[0].params.shape[-1], _get_lane_device(lanes[0])
     )
     results: dict[int, LaneResult | Exception] = {}
@@ -421,7 +432,7 @@ def _train_lanes_as_one_batch(
             pool[first:last] = (
                 sampled.lane.params
             )  # Each row holds the starting weights until its update replaces them.
-        params = as_tensor(pool)
+        params = view_array_as_tensor(pool)
     order = joined.batches.client_order_by_step_count
     # Only a CPU has the softmax remainders that `_MultiLaneTrainingStepper` reproduces.
     stepper = (
@@ -463,7 +474,7 @@ class _MultiLaneExampleSource:
         draws = [[*same_draw] for _, same_draw in groupby(part, lambda sampled: id(sampled.batches))]
         drawn = [(same_draw[0].batches, np.concatenate([sampled.rows for sampled in same_draw])) for same_draw in draws]
         self.dataset_key, self.black_pixel = None, None
-        self.example_bytes = part[0].kernel.source.example_bytes
+        self.example_bytes = part[0].kernel.source.bytes_per_example
         self._clients = np.concatenate([sampled.lane.clients for sampled in part])
         self._sources = [same_draw[0].kernel.source for same_draw in draws]
         self._source_indices = np.arange(len(draws)).repeat([len(rows) for _, rows in drawn])
@@ -518,14 +529,16 @@ class _MultiLaneTrainingStepper:
         self._layout, self._lanes = layout, lanes
         self._steppers: dict[tuple[int, int], MlpTrainingStepper] = {}
 
-    def step(self, stacked: StackedParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings) -> Tensor:
+    def step(
+        self, stacked: StackedClientParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings
+    ) -> Tensor:
         """Take one local step for several groups of clients as one batch. Return each client's loss before the step."""
         rows, padded_size = batch.x.shape[:2]
         if (rows, padded_size) not in self._steppers:
             width = detect_simd_width()
             assert width is not None, "lanes are joined only if the SIMD width is known"
             loss = MultiLaneCrossEntropy(
-                remainder_indices=find_examples_outside_simd_vectors(self._lanes[:rows], padded_size, width),
+                remainder_indices=find_examples_left_over_by_simd(self._lanes[:rows], padded_size, width),
                 simd_width=width,
             )
             self._steppers[rows, padded_size] = MlpTrainingStepper(self._layout, loss)

@@ -30,7 +30,7 @@ from fedsim.models.modules.output_check import (
     hash_module_attributes,
     reject_stateful_loss,
 )
-from fedsim.models.modules.tensor_snapshot import perturb_weights, restoring_module_tensors
+from fedsim.models.modules.tensor_snapshot import add_noise_to_weights, restoring_module_tensors
 from fedsim.models.modules.tied_weights import find_tensors_sharing_memory
 from fedsim.plugins.errors import format_error
 from fedsim.plugins.object_state import find_changed_variable_names
@@ -44,7 +44,7 @@ _GRADIENT_TOLERANCE = 1e-3
 
 
 @dataclass(frozen=True)
-class ModuleCheckResult:
+class CustomModelCheckResult:
     """The result of testing a custom model on a few examples: which implementation of local training can train it.
 
     Attributes
@@ -61,7 +61,9 @@ class ModuleCheckResult:
     unused_parameters: frozenset[int] = frozenset()
 
 
-def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int) -> ModuleCheckResult:
+def check_custom_model(
+    config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int
+) -> CustomModelCheckResult:
     """Test a custom model on the batch (x, y), and return the fastest implementation of local training that suits it.
 
     The module's tensors are unchanged afterward.
@@ -105,18 +107,18 @@ def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: L
         if changed_buffers:
             norm_layers = tuple(find_norm_layers_with_running_stats(module))
             norm_layers = () if not norm_layers or _can_train_on_one_example(module, x) else norm_layers
-            return ModuleCheckResult(
+            return CustomModelCheckResult(
                 "sequential", f"its buffers change during training ({', '.join(changed_buffers[:3])})", norm_layers
             )
         if is_random:
-            return ModuleCheckResult("sequential", "it draws random numbers during training")
+            return CustomModelCheckResult("sequential", "it draws random numbers during training")
         if edited:
-            return ModuleCheckResult("sequential", f"its forward pass modifies {edited[0]}")
+            return CustomModelCheckResult("sequential", f"its forward pass modifies {edited[0]}")
         if unbatchable:
-            return ModuleCheckResult("sequential", unbatchable)
-        perturb_weights(list_trainable_parameters(module))
+            return CustomModelCheckResult("sequential", unbatchable)
+        add_noise_to_weights(list_trainable_parameters(module))
         return (
-            ModuleCheckResult("stack")
+            CustomModelCheckResult("stack")
             if loss.has_analytic_gradient and is_plain_mlp(module, x)
             else _check_vmap_gradients(module, x, y, loss)
         )
@@ -210,7 +212,7 @@ def _can_train_on_one_example(module: nn.Module, x: Tensor) -> bool:
     return True
 
 
-def _check_vmap_gradients(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> ModuleCheckResult:
+def _check_vmap_gradients(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> CustomModelCheckResult:
     """Test whether `torch.func.vmap` gives a custom model the same gradients as autograd, for two trial clients.
 
     If so, choose the `vmap` kernel. Otherwise, choose `sequential`, which trains one client at a time.
@@ -225,7 +227,7 @@ def _check_vmap_gradients(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -
         stepper = VmapTrainingStepper(module, loss)
         targets = torch.stack([y, y])
         batched, _ = stepper.compute_gradients(
-            stacked, torch.stack([x, x]), targets, loss.adjust_weights_for_masking(targets, scale)
+            stacked, torch.stack([x, x]), targets, loss.reweight_for_masked_tokens(targets, scale)
         )
         unused = []
         for client, count in enumerate((len(x), short)):
@@ -240,10 +242,10 @@ def _check_vmap_gradients(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -
                     got, expected, rtol=0.0, atol=_GRADIENT_TOLERANCE * float(expected.abs().max()) + 1e-7
                 ):
                     why = "the examples of a batch affect each other, so batches cannot be padded"
-                    return ModuleCheckResult(
+                    return CustomModelCheckResult(
                         "sequential",
                         why if client else f"torch.func and autograd compute different gradients for {name}",
                     )
     except Exception as error:
-        return ModuleCheckResult("sequential", f"torch.func.vmap cannot run the model: {summarize_error(error)}")
-    return ModuleCheckResult("vmap", unused_parameters=unused[0] & unused[1])
+        return CustomModelCheckResult("sequential", f"torch.func.vmap cannot run the model: {summarize_error(error)}")
+    return CustomModelCheckResult("vmap", unused_parameters=unused[0] & unused[1])

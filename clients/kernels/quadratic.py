@@ -12,7 +12,11 @@ import numpy.typing as npt
 import torch
 
 from fedsim.clients.kernels.base import LaneResult
-from fedsim.clients.kernels.stacked_parameters import StackedParameters, join_optimizer_state, split_optimizer_state
+from fedsim.clients.kernels.stacked_parameters import (
+    StackedClientParameters,
+    flatten_optimizer_state,
+    unflatten_optimizer_state,
+)
 from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core import LocalTrainingConfig, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, LocalStep, TrainingAdjustments
@@ -54,7 +58,7 @@ class QuadraticKernel:
         local = start.copy()
         slots, earlier_steps = np.zeros((len(clients), update.optimizer.num_state_vectors, local.shape[1])), None
         if optimizer_state is not None and update.optimizer.num_state_vectors:
-            stored_vectors, earlier_steps = split_optimizer_state(
+            stored_vectors, earlier_steps = unflatten_optimizer_state(
                 optimizer_state, local.shape[1], update.optimizer.num_state_vectors
             )
             slots[:] = stored_vectors
@@ -78,18 +82,20 @@ class QuadraticKernel:
             if adjustments.on_step is not None:
                 compute_gradient = partial(_compute_gradient, centers, curvature, noise)
                 hook_gradient = adjustments.on_step(
-                    LocalStep(np.arange(len(clients)), local.copy(), update.for_step(step + 1).rate, compute_gradient)
+                    LocalStep(
+                        np.arange(len(clients)), local.copy(), update.for_local_step(step + 1).rate, compute_gradient
+                    )
                 )
                 if hook_gradient is not None:
                     gradient, noise = np.array(hook_gradient, np.float64), None
             if update.is_heavy_ball:
-                # For all other steps, `StackedParameters.apply_gradients` adds these terms.
+                # For all other steps, `StackedClientParameters.apply_gradients` adds these terms.
                 gradient = gradient + work.weight_decay * local + work.proximal_mu * (local - start)
             if noise is not None:
                 gradient += noise
             if adjustments.shift is not None:
                 gradient += adjustments.shift + adjustments.decay * local if adjustments.decay else adjustments.shift
-            _apply_optimizer_step(update.for_step(step + 1), local, start, slots, earlier_steps, gradient, pacing)
+            _apply_optimizer_step(update.for_local_step(step + 1), local, start, slots, earlier_steps, gradient, pacing)
         step_counts = np.full(len(clients), steps, np.int64)
         return LaneResult(
             clients=clients,
@@ -97,7 +103,7 @@ class QuadraticKernel:
             losses=losses / steps,
             steps=step_counts,
             examples=step_counts,
-            optimizer_state=join_optimizer_state(
+            optimizer_state=flatten_optimizer_state(
                 update.optimizer, slots.reshape(len(clients), -1).astype(np.float32), step_counts, optimizer_state
             ),
         )
@@ -124,7 +130,7 @@ def _apply_optimizer_step(
         local -= update.rate * gradient
         return
     vectors = tuple(torch.from_numpy(slots[:, slot]) for slot in range(slots.shape[1]))
-    stacked = StackedParameters(
+    stacked = StackedClientParameters(
         (torch.from_numpy(local),),
         (torch.from_numpy(np.array(start)),),  # A copy, because torch warns about read-only arrays.
         (vectors,),

@@ -26,7 +26,7 @@ from fedsim.data import Partitioned
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers
 from fedsim.models.modules.building import list_trainable_parameters
-from fedsim.models.modules.tensor_snapshot import perturb_weights, restoring_module_tensors
+from fedsim.models.modules.tensor_snapshot import add_noise_to_weights, restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
 
@@ -92,7 +92,7 @@ class KernelCorrectnessCheck:
         counts, steps = ([len(self.x), max(1, len(self.x) // 2)], 2) if batched else ([len(self.x)], 1)
         weights = list_trainable_parameters(self.module)
         with random_generators.restoring_generators(self.x.device), restoring_module_tensors(self.module):
-            perturb_weights(weights)
+            add_noise_to_weights(weights)
             lr = self._choose_trial_learning_rate()
             if lr is None:
                 return None

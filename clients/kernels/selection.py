@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
-from fedsim.clients.kernels.convnet_tracing import LayerChain, trace_layer_chain
+from fedsim.clients.kernels.convnet_tracing import TracedLayerSequence, trace_module_into_layer_sequence
 from fedsim.clients.kernels.convolution import ConvolutionSpeedups, find_convolution_speedups
-from fedsim.clients.kernels.module_check import ModuleCheckResult
+from fedsim.clients.kernels.module_check import CustomModelCheckResult
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.models import Model
@@ -51,7 +51,7 @@ class KernelChoice:
     lane_size: int
     reason: str
     uses_backward: bool = False
-    chain: LayerChain | None = None
+    chain: TracedLayerSequence | None = None
     tuning: ConvolutionSpeedups | None = None
 
     @property
@@ -69,7 +69,7 @@ def choose_kernel(
     loss: Loss,
     *,
     tokens: bool = False,
-    module_check: ModuleCheckResult | None = None,
+    module_check: CustomModelCheckResult | None = None,
 ) -> KernelChoice:
     """Choose the implementation of local training (the kernel), and how many clients it trains at once.
 
@@ -138,7 +138,7 @@ def choose_convolution_kernel(
     """
     if work.lane == 1 or work.memory_saving_option is not None or work.untuned_convolutions:
         return choice
-    chain, reason = trace_layer_chain(module, input_shape), "a chain of convolutions and dense layers"
+    chain, reason = trace_module_into_layer_sequence(module, input_shape), "a chain of convolutions and dense layers"
     if (
         chain is not None
         and chain.is_batchable

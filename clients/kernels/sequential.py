@@ -13,21 +13,21 @@ from torch import Tensor, nn
 
 from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.batches import Batches, draw_batches
-from fedsim.clients.device_arrays import as_array
+from fedsim.clients.device_arrays import view_tensor_as_array
 from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS, LaneResult
 from fedsim.clients.kernels.data_loading import (
-    ReusableMatrix,
+    PerClientScratchMatrix,
     as_readonly_tensor,
     copy_to_tensor,
     create_example_source,
 )
 from fedsim.clients.kernels.gradient_accumulation import accumulate_gradients, compute_model_output
 from fedsim.clients.kernels.stacked_parameters import (
-    StackedParameters,
-    join_optimizer_state,
+    StackedClientParameters,
+    flatten_optimizer_state,
     make_gradients_writable,
-    split_optimizer_state,
+    unflatten_optimizer_state,
 )
 from fedsim.clients.kernels.step_hook import call_step_hook
 from fedsim.clients.kernels.step_settings import OptimizerStepSettings
@@ -87,10 +87,10 @@ class SequentialKernel:
         )
         self._loss, self._layout = loss, layout
         self._source, self._work, self._seed, self._device = create_example_source(data, device), work, seed, device
-        self._deltas = ReusableMatrix(layout.size, device)
+        self._deltas = PerClientScratchMatrix(layout.size, device)
         self._update = OptimizerStepSettings.from_config(work)
         self._optimizer = self._update.optimizer
-        self._slots = ReusableMatrix(layout.size * self._optimizer.num_state_vectors, device)
+        self._slots = PerClientScratchMatrix(layout.size * self._optimizer.num_state_vectors, device)
 
     def train(
         self,
@@ -150,11 +150,13 @@ class SequentialKernel:
                     buffers[row] = self._module_buffers.read()
         return LaneResult(
             clients=clients,
-            deltas=as_array(deltas),
+            deltas=view_tensor_as_array(deltas),
             losses=losses.cpu().numpy() / np.maximum(steps, 1),  # A client without steps reports 0.
             steps=steps,
             examples=batches.examples,
-            optimizer_state=join_optimizer_state(self._optimizer, as_array(slots), steps, optimizer_state),
+            optimizer_state=flatten_optimizer_state(
+                self._optimizer, view_tensor_as_array(slots), steps, optimizer_state
+            ),
             buffers=None if buffers is None else buffers.cpu().numpy(),
         )
 
@@ -166,7 +168,7 @@ class SequentialKernel:
         if optimizer_state is None or not self._optimizer.num_state_vectors:
             slots.zero_()
             return None
-        vectors, earlier_steps = split_optimizer_state(
+        vectors, earlier_steps = unflatten_optimizer_state(
             optimizer_state, self._layout.size, self._optimizer.num_state_vectors
         )
         slots.copy_(copy_to_tensor(vectors.reshape(len(vectors), -1), self._device))
@@ -178,7 +180,7 @@ class SequentialKernel:
 
     def _load_client_weights(
         self, starts: list[Tensor], slots: Tensor, earlier_steps: Tensor | None
-    ) -> StackedParameters:
+    ) -> StackedClientParameters:
         """Load a client's starting weights into the module, and return them with a leading client axis of length 1."""
         with torch.no_grad():
             for weight, memory, start in zip(self._weights, self._weight_storage, starts, strict=True):
@@ -190,7 +192,7 @@ class SequentialKernel:
         vectors = (
             [self._split_into_parameter_tensors(row) for row in slots.view(-1, self._layout.size)] if len(slots) else []
         )
-        return StackedParameters(
+        return StackedClientParameters(
             self._views,
             tuple(start.unsqueeze(0) for start in starts),
             tuple(tuple(vector[k].unsqueeze(0) for vector in vectors) for k in range(len(starts))),
@@ -199,7 +201,7 @@ class SequentialKernel:
 
     def _train_client(
         self,
-        stacked: StackedParameters,
+        stacked: StackedClientParameters,
         clients: Ids,
         batches: Batches,
         row: int,
@@ -214,17 +216,17 @@ class SequentialKernel:
         for number, (x, y) in enumerate(examples, 1):
             key = derive_step_seed(self._seed, round, int(clients[row]), number) if self._is_custom else 0
             if hook is not None:
-                loss = self._call_step_hook(hook, row, stacked, update.for_step(number), x, y, key)
+                loss = self._call_step_hook(hook, row, stacked, update.for_local_step(number), x, y, key)
                 if loss is not None:
                     total += loss[0]
                     continue
-            stacked, loss = self._take_optimizer_step(stacked, update.for_step(number), x, y, key)
+            stacked, loss = self._take_optimizer_step(stacked, update.for_local_step(number), x, y, key)
             total += loss
         return total
 
     def _take_optimizer_step(
-        self, stacked: StackedParameters, update: OptimizerStepSettings, x: Tensor, y: Tensor, key: int
-    ) -> tuple[StackedParameters, Tensor]:
+        self, stacked: StackedClientParameters, update: OptimizerStepSettings, x: Tensor, y: Tensor, key: int
+    ) -> tuple[StackedClientParameters, Tensor]:
         """Take one optimizer step on a batch. Return the client's updated parameters and the batch's mean loss."""
         loss, raw_gradients = self._compute_gradients_with_seeded_rng(x, y, key)
         if self._is_custom:
@@ -245,7 +247,7 @@ class SequentialKernel:
         self,
         hook: StepHook,
         row: int,
-        stacked: StackedParameters,
+        stacked: StackedClientParameters,
         update: OptimizerStepSettings,
         x: Tensor,
         y: Tensor,

@@ -31,7 +31,7 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches
-from fedsim.clients.kernels.stacked_parameters import StackedParameters
+from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
 from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core import Layout
 from fedsim.task import Loss
@@ -51,7 +51,9 @@ class MlpTrainingStepper:
         assert chained, f"each layer's input size must equal the previous layer's output size: {layout}"
         assert biases == tuple(w[:1] for w in weights), f"each weight must be followed by its bias: {layout}"
 
-    def step(self, stacked: StackedParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings) -> Tensor:
+    def step(
+        self, stacked: StackedClientParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings
+    ) -> Tensor:
         """Take one local training step of a multilayer perceptron for several clients. Return their batch losses."""
         weights, biases = stacked.weights[0::2], stacked.weights[1::2]
         inputs = [batch.x.flatten(2)]  # (A, B, in)
@@ -146,7 +148,7 @@ def log_softmax(front: Tensor, remainder: Integers, simd_width: int) -> Tensor:
     return torch.from_numpy(logs[:, :count].reshape(classes, clients, padded_size))
 
 
-def find_examples_outside_simd_vectors(lanes: Integers, padded_size: int, simd_width: int) -> Integers:
+def find_examples_left_over_by_simd(lanes: Integers, padded_size: int, simd_width: int) -> Integers:
     """Find the examples whose softmax PyTorch computes with scalar code, because they do not fill a SIMD vector.
 
     Several groups of clients (lanes) share one batch, and the result holds flat indices into (clients, batch).
@@ -154,7 +156,7 @@ def find_examples_outside_simd_vectors(lanes: Integers, padded_size: int, simd_w
     These are the last (clients * padded_size) mod `simd_width` examples of a lane, where `padded_size` is the batch
     size. `lanes` gives the lane of each client. A lane's clients must be in order, but need not be adjacent.
 
-    >>> find_examples_outside_simd_vectors(np.array([0, 0, 1]), 3, 4).tolist()
+    >>> find_examples_left_over_by_simd(np.array([0, 0, 1]), 3, 4).tolist()
     [4, 5, 6, 7, 8]
     """
     # For a few short lanes, plain Python is faster than a dozen NumPy calls.
@@ -194,6 +196,6 @@ def _is_simd_width_of_torch_softmax(width: int) -> bool:
 
 def _is_softmax_unchanged_by_batching(front: Tensor, sizes: Sequence[int], width: int) -> bool:
     lanes = np.repeat(np.arange(len(sizes)), sizes)
-    joined = log_softmax(front, find_examples_outside_simd_vectors(lanes, 1, width), width)
+    joined = log_softmax(front, find_examples_left_over_by_simd(lanes, 1, width), width)
     parts = torch.split(front, list(sizes), dim=1)
     return torch.equal(joined, torch.cat([torch.log_softmax(part.contiguous(), dim=0) for part in parts], dim=1))

@@ -21,7 +21,7 @@ from fedsim.optimizers.adaptive_lr import (
 
 
 @dataclass(frozen=True)
-class StackedParameters:
+class StackedClientParameters:
     """The model parameters and optimizer states of several clients, each tensor with a leading client axis.
 
     Each tuple has one entry per parameter tensor of the model.
@@ -45,9 +45,9 @@ class StackedParameters:
     adaptive_rates: AdaptiveLrScheduler | None = None
     skipped_steps: Counter[int] = field(default_factory=Counter)
 
-    def select_first_clients(self, count: int) -> StackedParameters:
+    def select_first_clients(self, count: int) -> StackedClientParameters:
         """Return views of the parameters and optimizer states of only the first `count` clients."""
-        return StackedParameters(
+        return StackedClientParameters(
             tuple(weight[:count] for weight in self.weights),
             self.starts if len(self.starts[0]) == 1 else tuple(start[:count] for start in self.starts),
             tuple(tuple(slot[:count] for slot in slots) for slots in self.slots),
@@ -162,7 +162,7 @@ def clip_gradients(gradients: Sequence[Tensor], max_norm: float) -> list[Tensor]
     return [gradient * factor.view(-1, *[1] * (gradient.ndim - 1)) for gradient in gradients]
 
 
-def split_optimizer_state(
+def unflatten_optimizer_state(
     state: npt.NDArray[np.float32], size: int, slots: int
 ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float64] | None]:
     """Split each client's flat optimizer state into its state vectors, such as momentum, and its step count.
@@ -174,7 +174,7 @@ def split_optimizer_state(
     return vectors, state[:, -1].astype(np.float64) if state.shape[1] > slots * size else None
 
 
-def join_optimizer_state(
+def flatten_optimizer_state(
     optimizer: Optimizer,
     slots: npt.NDArray[np.float32],
     steps: npt.NDArray[np.int64],

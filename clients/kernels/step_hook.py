@@ -12,9 +12,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.clients.device_arrays import as_array
+from fedsim.clients.device_arrays import view_tensor_as_array
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches, copy_to_tensor
-from fedsim.clients.kernels.stacked_parameters import StackedParameters
+from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
 from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core.client_hooks import LocalStep, Rows, StepHook
 from fedsim.core.contracts import Ids
@@ -26,7 +26,7 @@ GradientFunction = Callable[[tuple[Tensor, ...]], tuple[Tensor, Sequence[Tensor]
 def call_step_hook(
     hook: StepHook,
     rows: Ids,
-    stacked: StackedParameters,
+    stacked: StackedClientParameters,
     update: OptimizerStepSettings,
     differentiate: GradientFunction,
 ) -> Tensor | None:
@@ -60,11 +60,13 @@ def call_step_hook(
 
 def _flatten_per_client(tensors: Sequence[Tensor]) -> Rows:
     """Concatenate tensors that have a leading client axis into one flat vector per client."""
-    return as_array(torch.cat([tensor.detach().to_dense().reshape(len(tensor), -1) for tensor in tensors], dim=1))
+    return view_tensor_as_array(
+        torch.cat([tensor.detach().to_dense().reshape(len(tensor), -1) for tensor in tensors], dim=1)
+    )
 
 
 @dataclass(frozen=True)
-class _GradientRecorder(StackedParameters):
+class _GradientRecorder(StackedClientParameters):
     """A stand-in for the clients' parameters that records the gradients of a step instead of applying them."""
 
     gradients: list[Tensor] = field(default_factory=list)
@@ -83,11 +85,13 @@ class TrainingStepWithHook:
     The clients are sorted by their number of steps during training. `order` holds each client's index before sorting.
     """
 
-    kernel_step: Callable[[StackedParameters, LocalStepMinibatches, OptimizerStepSettings], Tensor]
+    kernel_step: Callable[[StackedClientParameters, LocalStepMinibatches, OptimizerStepSettings], Tensor]
     hook: StepHook
     order: Ids
 
-    def step(self, stacked: StackedParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings) -> Tensor:
+    def step(
+        self, stacked: StackedClientParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings
+    ) -> Tensor:
         """Take one local step for several clients, after calling the `on_step` hook, which may replace the gradients.
 
         Return each client's batch loss before the step.

@@ -9,7 +9,7 @@ For one client in one local step, let g be the gradient of the batch's mean loss
 
 |g| is the norm over all of the client's parameters. This is the order of a PyTorch loop: `clip_grad_norm_` sees the
 gradient of the whole objective, including FedProx's penalty, and the optimizer then adds weight decay. AdamW's weight
-decay never enters g. `StackedParameters.apply_gradients` takes the step.
+decay never enters g. `StackedClientParameters.apply_gradients` takes the step.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class OptimizerStepSettings:
             work=replace(self.work, proximal_mu=self.work.proximal_mu + adjustments.proximal_mu),
         )
 
-    def for_step(self, number: int) -> OptimizerStepSettings:
+    def for_local_step(self, number: int) -> OptimizerStepSettings:
         """Return these optimizer settings with the learning rate of the round's local step `number`."""
         if self.is_same_each_step:
             return self

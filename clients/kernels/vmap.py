@@ -10,7 +10,7 @@ from torch.func import grad_and_value, vmap
 
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches
-from fedsim.clients.kernels.stacked_parameters import StackedParameters, make_gradients_writable
+from fedsim.clients.kernels.stacked_parameters import StackedClientParameters, make_gradients_writable
 from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.models.modules.tied_weights import call_with_parameters
 from fedsim.task import Loss
@@ -29,18 +29,20 @@ class VmapTrainingStepper:
         self._unused, self._loss = unused, loss
 
         def weighted(parameters: dict[str, Tensor], x: Tensor, y: Tensor, scale: Tensor) -> Tensor:
-            return loss.compute_weighted_sum(call_with_parameters(module, parameters, x), y, scale)
+            return loss.compute_weighted_loss_sum(call_with_parameters(module, parameters, x), y, scale)
 
         self.compute_gradients = vmap(grad_and_value(weighted))
 
-    def step(self, stacked: StackedParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings) -> Tensor:
+    def step(
+        self, stacked: StackedClientParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings
+    ) -> Tensor:
         """Update the clients' parameters by one step, and return each client's batch loss before the step."""
         parameters = dict(zip(self._names, stacked.weights, strict=True))
         # The example weights have one row when all batches have the same size, but vmap needs one row for each client.
         full_batch = (
             batch.x,
             batch.y,
-            self._loss.adjust_weights_for_masking(batch.y, batch.example_weights.expand(len(batch.x), -1)),
+            self._loss.reweight_for_masked_tokens(batch.y, batch.example_weights.expand(len(batch.x), -1)),
         )
         first, *others = zip(*(torch.split(tensor, MAX_EXAMPLES_PER_PASS, dim=1) for tensor in full_batch), strict=True)
         gradients, losses = self.compute_gradients(parameters, *first)

@@ -8,7 +8,7 @@ from typing import Literal
 
 import numpy as np
 
-from fedsim.clients.device_arrays import ArrayDevice
+from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.personal.state import PERSONAL_BUFFERS, PRIVATE_TENSORS
 from fedsim.clients.personal.training_phases import TrainingPhase
@@ -17,7 +17,7 @@ from fedsim.core.client_hooks import LocalStep, StepHook
 from fedsim.core.parameter_roles import ParameterRoles, Role
 
 
-class TrainingLane:
+class PersonalizedTrainingLane:
     """A group of clients as a personalization method sees it: their models, their state, and methods to train them.
 
     It implements `PersonalLane`. All vectors cover the full model, including its private parameters.
@@ -34,7 +34,7 @@ class TrainingLane:
         self,
         run: Callable[[TrainingPhase], LaneResult],
         segments: ParameterRoles,
-        device: ArrayDevice,
+        device: TrainingDevice,
         round: int,
         start: Rows,
         parts: dict[str, Rows],

@@ -7,7 +7,7 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from fedsim.clients.device_arrays import ArrayDevice
+from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.clients.storage_formats import Rows
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Parameters
@@ -32,14 +32,14 @@ class PersonalStateLayout:
     """
 
     def __init__(
-        self, method: PersonalMethod, segments: ParameterRoles, initial: Parameters, device: ArrayDevice
+        self, method: PersonalMethod, segments: ParameterRoles, initial: Parameters, device: TrainingDevice
     ) -> None:
         size = segments.full_layout.size
         vectors = method.start(initial[:size].copy())
         if not isinstance(vectors, Mapping) or any(np.ndim(vector) != 1 for vector in vectors.values()):
             raise ScenarioError(f"personal.method: `start` of {method.method} must return a dict of 1-D arrays")
         self.method_vector_names = tuple(vectors)
-        buffers = initial[size : size + (segments.full_layout.buffers.writable_size if vectors else 0)]
+        buffers = initial[size : size + (segments.full_layout.buffers.num_writable_elements if vectors else 0)]
         parts = {
             PRIVATE_TENSORS: segments.extract_params_by_role(initial, "private"),
             **vectors,

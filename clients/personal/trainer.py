@@ -14,11 +14,17 @@ import numpy.typing as npt
 import torch
 
 from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomTrainingInputs
-from fedsim.clients.device_arrays import CPU, ArrayDevice, as_array, as_tensor, get_gpu_tensor
+from fedsim.clients.device_arrays import CPU, TrainingDevice, get_gpu_tensor, view_array_as_tensor, view_tensor_as_array
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.lane_batching import Lane, LaneBatcher, LaneSplitter, MultiPhaseKernel, can_join_lanes
+from fedsim.clients.kernels.lane_batching import (
+    ClientsToLanesSplitter,
+    Lane,
+    MultiLaneTrainer,
+    MultiPhaseTrainingKernel,
+    can_join_lanes,
+)
 from fedsim.clients.memory import Memory
-from fedsim.clients.personal.lane import TrainingLane
+from fedsim.clients.personal.lane import PersonalizedTrainingLane
 from fedsim.clients.personal.private_tensor_selection import assign_shared_private_or_frozen
 from fedsim.clients.personal.state import PERSONAL_BUFFERS, PRIVATE_TENSORS, PersonalStateLayout
 from fedsim.clients.personal.training_phases import (
@@ -56,7 +62,7 @@ def create_trainer(
     return PersonalTrainer(whole, method, work.clip_update)
 
 
-class PersonalTrainer(Trainer, MultiPhaseKernel):
+class PersonalTrainer(Trainer, MultiPhaseTrainingKernel):
     """Trains clients with a personalization method, and exposes only the shared parameters to the rest of fedsim.
 
     `layout` and all vectors in arguments and results cover the shared tensors, unless a docstring says otherwise. Each
@@ -86,7 +92,7 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         self.layout, self.lane_splitter, self.batching_key = self.segments.shared, None, whole
         check_update_clipping(clip_update, self.layout)
         # Custom training and the quadratic problem take and return NumPy arrays.
-        self._arrays = CPU if self.kernel_choice.kernel in ("custom", "quadratic") else ArrayDevice(self._device)
+        self._arrays = CPU if self.kernel_choice.kernel in ("custom", "quadratic") else TrainingDevice(self._device)
         self._initial = whole.create_initial_model(*((0,) if getattr(self._config, "has_per_node_init", False) else ()))
         self._frozen = self._arrays.move_array(self.segments.extract_params_by_role(self._initial, "frozen"))
         self._state_layout = PersonalStateLayout(method, self.segments, self._initial, self._arrays)
@@ -111,7 +117,7 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
             and self.full_model_trainer.lane_splitter is not None
             and can_join_lanes(self.full_model_trainer.kernel)
         ):
-            other.lane_splitter = LaneSplitter(other, self.clients_per_call, self.work.clip_update)
+            other.lane_splitter = ClientsToLanesSplitter(other, self.clients_per_call, self.work.clip_update)
         return other
 
     def describe(self) -> str:
@@ -230,7 +236,7 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         return self._run_personalization_method(run, params, self._read_personal_states(clients)[0], round)
 
     def train_together(
-        self, lanes: Sequence[Lane], lane_adjustments: Sequence[TrainingAdjustments], batcher: LaneBatcher
+        self, lanes: Sequence[Lane], lane_adjustments: Sequence[TrainingAdjustments], batcher: MultiLaneTrainer
     ) -> list[LaneResult]:
         """Train several groups of clients (lanes) with one call of the personalization method.
 
@@ -246,7 +252,7 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         ]
         starts = lane_starts[0]
         if any(start is not starts for start in lane_starts):
-            shapes = [(len(lane.clients), self.layout.total_size) for lane in lanes]
+            shapes = [(len(lane.clients), self.layout.num_param_and_buffer_elements) for lane in lanes]
             starts = np.concatenate([np.broadcast_to(*pair) for pair in zip(lane_starts, shapes, strict=True)])
         run = partial(
             self._phases.train_together,
@@ -263,12 +269,14 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         """Call the personalization method's `train`, given the clients' shared parameters and their personal states."""
         parts = self._state_layout.unpack(states)
         start = self._assemble_starting_models(starts, parts[PRIVATE_TENSORS])
-        lane = TrainingLane(run, self.segments, self._arrays, round, start, parts, self._copy_array_if_method_is_plugin)
+        lane = PersonalizedTrainingLane(
+            run, self.segments, self._arrays, round, start, parts, self._copy_array_if_method_is_plugin
+        )
         self.method.train(lane)
         result, parts = lane.finish()
         states = self._state_layout.pack(parts, len(states))
         # A sum is finite only if all its terms are, and it is faster to compute than a test of each term.
-        if not isfinite(as_tensor(states).sum()):
+        if not isfinite(view_array_as_tensor(states).sum()):
             raise PluginNonFiniteError(
                 f"{self.method.method}: a client's personal parameters are not finite; lower the learning rate"
             )
@@ -295,7 +303,11 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
 
     def _assemble_full_client_models(self, shared: Parameters, private: Rows) -> Rows:
         """Build each client's full personalized model (a flat vector) from the shared, private and frozen tensors."""
-        whole = as_array(torch.empty((len(private), self.segments.full_layout.total_size), device=self._arrays.device))
+        whole = view_tensor_as_array(
+            torch.empty(
+                (len(private), self.segments.full_layout.num_param_and_buffer_elements), device=self._arrays.device
+            )
+        )
         self.segments.insert_params_by_role(whole, "shared", shared)
         self.segments.insert_params_by_role(whole, "private", private)
         self.segments.insert_params_by_role(whole, "frozen", self._frozen)
@@ -331,7 +343,9 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
                 "Rows | torch.Tensor", adjustments.adaptive_lr.server_update
             )  # On a GPU, `AdaptiveLrScheduler` needs a tensor.
             last = (
-                cast(Rows, get_gpu_tensor(pad(as_array(stored)))) if isinstance(stored, torch.Tensor) else pad(stored)
+                cast(Rows, get_gpu_tensor(pad(view_tensor_as_array(stored))))
+                if isinstance(stored, torch.Tensor)
+                else pad(stored)
             )
             adjustments = replace(adjustments, adaptive_lr=replace(adjustments.adaptive_lr, server_update=last))
         return adjustments if adjustments.shift is None else replace(adjustments, shift=pad(adjustments.shift))

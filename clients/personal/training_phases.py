@@ -10,7 +10,7 @@ import numpy as np
 
 from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.lane_batching import Lane, LaneBatcher, train_joined_lanes
+from fedsim.clients.kernels.lane_batching import Lane, MultiLaneTrainer, train_joined_lanes
 from fedsim.clients.storage_formats import Rows
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, rng
@@ -100,7 +100,7 @@ class PersonalizationPhaseTrainers:
         self,
         lanes: Sequence[Lane],
         lane_adjustments: Sequence[TrainingAdjustments],
-        batcher: LaneBatcher,
+        batcher: MultiLaneTrainer,
         phase: TrainingPhase,
     ) -> LaneResult:
         """Run one training phase of a personalization method for several groups of clients in one batch.

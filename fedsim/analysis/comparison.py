@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from fedsim.analysis.confidence_bands import ConfidenceBand, compute_confidence_band
-from fedsim.analysis.curves.x_axis import TRAFFIC_METRICS, MetricSeries, plot_against_bytes
+from fedsim.analysis.curves.x_axis import TRAFFIC_METRICS, MetricSeries, plot_against_bytes_sent
 from fedsim.analysis.figures import ForestPlot, MetricSubplot
 from fedsim.analysis.frames import COLUMNS, load_runs
 from fedsim.analysis.paired_statistics import (
@@ -29,15 +29,15 @@ from fedsim.analysis.paired_statistics import (
     adjust_p_values_by_holm,
     compute_extra_rounds_to_target,
     compute_median_rounds_to_target,
+    compute_t_confidence_interval,
     log_rank_p_value,
     paired_difference,
     rounds_to_target,
-    t_interval,
 )
 from fedsim.analysis.per_client import (
     build_client_score_plots,
+    evaluates_partly_untrained_model,
     get_global_model_metric,
-    is_metric_of_untrained_model,
     read_final_client_scores,
     sort_personal_metrics_first,
 )
@@ -53,7 +53,7 @@ from fedsim.analysis.tables import (
 )
 from fedsim.analysis.training_budgets import (
     BUDGET_METRICS,
-    MetricByBudgetCurves,
+    TrainingBudgetCurves,
     add_time_and_update_count_plots,
     build_budget_curves,
 )
@@ -61,7 +61,7 @@ from fedsim.analysis.tuning import GridSearchResults
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.metrics.metric import MetricDirection
 from fedsim.metrics.registry import (
-    describe_better_direction,
+    describe_if_higher_or_lower_is_better,
     get_display_name,
     get_metric_bounds,
     get_metric_or_placeholder,
@@ -69,7 +69,7 @@ from fedsim.metrics.registry import (
     select_task_metrics,
 )
 from fedsim.system.terminal import escape_control_characters
-from fedsim.system.versions import read_versions
+from fedsim.system.versions import read_package_versions
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -251,7 +251,7 @@ class Comparison:
                 if (metric, label) not in series and (get_global_model_metric(metric), label) in series:
                     series[metric, label] = series[get_global_model_metric(metric), label]
         untrained = {
-            (m, e.label) for e in self.entries for m in wanted if is_metric_of_untrained_model(m, e.outcome.summary)
+            (m, e.label) for e in self.entries for m in wanted if evaluates_partly_untrained_model(m, e.outcome.summary)
         }
         return {key: seeds for key, seeds in series.items() if key not in untrained}
 
@@ -276,7 +276,7 @@ class Comparison:
         }
 
     @cached_property
-    def budget_curves(self) -> list[MetricByBudgetCurves]:
+    def curves_by_time_and_updates(self) -> list[TrainingBudgetCurves]:
         """The main metric, such as test accuracy, as a function of simulated time and of the number of client updates.
 
         The list is empty unless all compared runs simulate time.
@@ -384,7 +384,7 @@ class Comparison:
             )
             by_measure[measure.name] = {
                 label: StrategyMetricSummary(
-                    t_interval(values[label]), differences.get(label), adjusted.get(label, nan)
+                    compute_t_confidence_interval(values[label]), differences.get(label), adjusted.get(label, nan)
                 )
                 for label in self.labels
             }
@@ -520,12 +520,14 @@ class Comparison:
             sent = {
                 label: next(filter(None, (self.series(m, label) for m in TRAFFIC_METRICS)), []) for label in self.labels
             }
-            bytes_panel = plot_against_bytes(panels[0], sent) if isinstance(panels[0], MetricSubplot) else None
+            bytes_panel = plot_against_bytes_sent(panels[0], sent) if isinstance(panels[0], MetricSubplot) else None
             panels += [] if bytes_panel is None else [bytes_panel]
         summaries = {label: [e.outcome.summary for e in self.entries if e.label == label] for label in self.labels}
         staleness = build_staleness_panels(summaries)
         return [
-            *add_time_and_update_count_plots(panels, self.budget_curves, self._get_successful_run_curves, self.labels),
+            *add_time_and_update_count_plots(
+                panels, self.curves_by_time_and_updates, self._get_successful_run_curves, self.labels
+            ),
             *staleness,
             *self._build_client_score_plots(),
         ]
@@ -592,7 +594,7 @@ class Comparison:
         }
         target = None if self.target is None else asdict(self.target)
         tuning = {} if self.tuning is None else {"tuning": self.tuning.as_json()}
-        return {**header, "target": target, **tuning, "strategies": strategies, "versions": read_versions()}
+        return {**header, "target": target, **tuning, "strategies": strategies, "versions": read_package_versions()}
 
 
 def _build_confidence_interval_columns(name: str, interval: ConfidenceInterval) -> dict[str, float]:
@@ -613,7 +615,7 @@ def list_time_and_update_count_tables(comparison: Comparison) -> list[tuple[str,
     The tables give the metric after equal time or equally many updates, and the time or updates needed for the target.
     """
     tables, target = [], comparison.target
-    for curves in comparison.budget_curves:
+    for curves in comparison.curves_by_time_and_updates:
         tables.append((curves.metric, curves.tabulate_at_equal_budget(comparison.baseline)))
         if target is not None and target.metric == curves.metric:
             tables.append((curves.metric, curves.tabulate_cost_to_target(comparison.baseline, target.value)))
@@ -662,7 +664,9 @@ def _build_metric_table(comparison: Comparison, index: int) -> TextTable:
         "p",
         "p (Holm)",
     )
-    return TextTable(f"{measure.title} ({period}{describe_better_direction(measure.metric)})", header, tuple(rows))
+    return TextTable(
+        f"{measure.title} ({period}{describe_if_higher_or_lower_is_better(measure.metric)})", header, tuple(rows)
+    )
 
 
 def _build_rounds_to_target_table(comparison: Comparison) -> TextTable:

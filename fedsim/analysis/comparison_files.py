@@ -7,7 +7,7 @@ import json
 from fedsim.analysis import paper_figure, paper_table
 from fedsim.analysis.comparison import Comparison, build_comparison_tables, build_failed_or_empty_runs_table
 from fedsim.analysis.figures import render_panels_png
-from fedsim.analysis.page.page import PageSection, page
+from fedsim.analysis.page.page import HtmlReportSection, page
 from fedsim.analysis.tuning import TUNING_FILE as TUNING
 from fedsim.metrics.csv_text import escape_text_cells
 from fedsim.metrics.event_json import to_json_types
@@ -35,11 +35,15 @@ def write_comparison_files(comparison: Comparison) -> None:
     atomic_write(comparison.folder / PNG_FILE, render_panels_png(title, comparison.panels))
     problems = build_failed_or_empty_runs_table(comparison)
     sections = map(
-        PageSection.from_table, [*build_comparison_tables(comparison), *([] if problems is None else [problems])]
+        HtmlReportSection.from_table, [*build_comparison_tables(comparison), *([] if problems is None else [problems])]
     )
     atomic_write(comparison.folder / HTML_FILE, page(comparison.name, comparison.panels, [*sections]).encode())
-    atomic_write(comparison.folder / paper_table.TEX_FILE, paper_table.as_tex(comparison).encode())
-    atomic_write(comparison.folder / paper_table.MARKDOWN_FILE, paper_table.as_markdown(comparison).encode())
-    atomic_write(comparison.folder / paper_table.TABLE_CSV_FILE, paper_table.as_csv(comparison).encode())
+    atomic_write(comparison.folder / paper_table.TEX_FILE, paper_table.format_comparison_as_latex(comparison).encode())
+    atomic_write(
+        comparison.folder / paper_table.MARKDOWN_FILE, paper_table.format_comparison_as_markdown(comparison).encode()
+    )
+    atomic_write(
+        comparison.folder / paper_table.TABLE_CSV_FILE, paper_table.format_comparison_as_csv(comparison).encode()
+    )
     if comparison.panels:
         atomic_write(comparison.folder / PDF_FILE, paper_figure.render_vector_figure(title, comparison.panels, "pdf"))

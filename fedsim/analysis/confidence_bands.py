@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.analysis.paired_statistics import CONFIDENCE_LEVEL, t_quantile
+from fedsim.analysis.paired_statistics import CONFIDENCE_LEVEL, compute_t_critical_value
 
 Vector = npt.NDArray[np.float64]
 Rounds = npt.NDArray[np.int64]
@@ -99,6 +99,6 @@ def compute_confidence_band(
     mean = filled.sum(axis=0) / count
     squares = np.where(finite, (filled - mean) ** 2, 0.0).sum(axis=0)
     degrees_of_freedom = np.maximum(count - 1, 1)  # With one seed, the t quantile and hence the band are NaN.
-    quantiles = np.array([t_quantile(int(n), level) for n in count])
+    quantiles = np.array([compute_t_critical_value(int(n), level) for n in count])
     half_width = quantiles * np.sqrt(squares / degrees_of_freedom / count)
     return ConfidenceBand(middles, mean, mean - half_width, mean + half_width, count.astype(np.int64))

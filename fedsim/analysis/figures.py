@@ -202,7 +202,7 @@ def draw_forest_plot(axes: Axes, panel: ForestPlot, labels: Sequence[str], scale
         k = labels.index(label) if label in labels else row
         color = COLORS[k % len(COLORS)]
         axes.plot([difference.low, difference.high], [row, row], color=color, lw=2.4 * scale, solid_capstyle="round")
-        filled = color if difference.significant_direction else "white"
+        filled = color if difference.sign_if_significant else "white"
         axes.plot([difference.mean], [row], ls="", marker="o", ms=7.5 * scale, mfc=filled, mec=color, mew=1.8 * scale)
         axes.annotate(
             label,

@@ -10,7 +10,7 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.run_grouping import RunDescription
+from fedsim.analysis.run_grouping import RunGroupingMetadata
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
 from fedsim.plugins.suggestions import did_you_mean
@@ -261,9 +261,9 @@ def _open_results_database(store: str | Path | URL, writes: bool) -> Store:
         ) from error
 
 
-def describe_stored_run(row: RunRow, name: str) -> RunDescription:
-    """Convert a run's database row to a `RunDescription`, the form used to group runs by scenario."""
-    return RunDescription(row.run, name, row.strategy, row.seed, row.scenario, row.status, row.started)
+def describe_stored_run(row: RunRow, name: str) -> RunGroupingMetadata:
+    """Convert a run's database row to a `RunGroupingMetadata`, the form used to group runs by scenario."""
+    return RunGroupingMetadata(row.run, name, row.strategy, row.seed, row.scenario, row.status, row.started)
 
 
 def select_runs(rows: Sequence[RunRow], arguments: Sequence[str], *, match_moved_folders: bool = True) -> list[RunRow]:

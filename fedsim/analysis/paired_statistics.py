@@ -46,7 +46,7 @@ class PairedDifference(ConfidenceInterval):
     p_value: float
 
     @property
-    def significant_direction(self) -> str:
+    def sign_if_significant(self) -> str:
         """The sign of a difference between two strategies, if the difference is statistically significant.
 
         The value is "above" or "below" if the whole confidence interval is on that side of zero, and otherwise "".
@@ -54,10 +54,10 @@ class PairedDifference(ConfidenceInterval):
         return "above" if self.low > 0 else "below" if self.high < 0 else ""
 
 
-def t_quantile(count: int, level: float = CONFIDENCE_LEVEL) -> float:
+def compute_t_critical_value(count: int, level: float = CONFIDENCE_LEVEL) -> float:
     """Return the critical value of Student's t distribution for a two-sided interval from `count` samples.
 
-    >>> round(t_quantile(5), 3)
+    >>> round(compute_t_critical_value(5), 3)
     2.776
     """
     from scipy.special import stdtrit
@@ -65,10 +65,10 @@ def t_quantile(count: int, level: float = CONFIDENCE_LEVEL) -> float:
     return float(stdtrit(count - 1, 0.5 + level / 2)) if count > 1 else nan
 
 
-def t_interval(values: Values, level: float = CONFIDENCE_LEVEL) -> ConfidenceInterval:
+def compute_t_confidence_interval(values: Values, level: float = CONFIDENCE_LEVEL) -> ConfidenceInterval:
     """Return the mean of independent values with its Student's t confidence interval. Non-finite values are ignored.
 
-    >>> result = t_interval([1.0, 2.0, 3.0])   # s = 1, t(2) = 4.303, 4.303 / sqrt(3) = 2.484
+    >>> result = compute_t_confidence_interval([1.0, 2.0, 3.0])   # s = 1, t(2) = 4.303, 4.303 / sqrt(3) = 2.484
     >>> result.mean, round(result.half_width, 3), result.count
     (2.0, 2.484, 3)
     """
@@ -80,7 +80,7 @@ def t_interval(values: Values, level: float = CONFIDENCE_LEVEL) -> ConfidenceInt
     mean = float(finite.mean())
     if count == 1:
         return ConfidenceInterval(mean, nan, nan, 1)
-    half = t_quantile(count, level) * float(finite.std(ddof=1)) / sqrt(count)
+    half = compute_t_critical_value(count, level) * float(finite.std(ddof=1)) / sqrt(count)
     return ConfidenceInterval(mean, mean - half, mean + half, count)
 
 
@@ -95,7 +95,7 @@ def paired_difference(values: Values, baseline: Values, level: float = CONFIDENC
     assert first.shape == second.shape, "both arrays need one value per seed"
     both = np.isfinite(first) & np.isfinite(second)
     differences = first[both] - second[both]
-    interval = t_interval(differences, level)
+    interval = compute_t_confidence_interval(differences, level)
     return PairedDifference(
         interval.mean, interval.low, interval.high, interval.count, _compute_t_test_p_value(differences)
     )

@@ -72,7 +72,7 @@ _TEX = TableMarkupSyntax(
 _MARKDOWN = TableMarkupSyntax(escape_markdown, "{}e{}", "{}", "{} ± {}", "**{}**", "↑", "↓")
 
 
-def as_tex(comparison: Comparison) -> str:
+def format_comparison_as_latex(comparison: Comparison) -> str:
     r"""Return the results of a strategy comparison as a LaTeX table. It needs `\usepackage{booktabs}`."""
     header, rows = _format_header(comparison, _TEX), _build_strategy_rows(comparison, _TEX)
     lines = [
@@ -84,7 +84,7 @@ def as_tex(comparison: Comparison) -> str:
     return "\n".join(lines) + "\n"
 
 
-def as_markdown(comparison: Comparison) -> str:
+def format_comparison_as_markdown(comparison: Comparison) -> str:
     """Return the results of a strategy comparison as a Markdown table, followed by its caption."""
     header, rows = _format_header(comparison, _MARKDOWN), _build_strategy_rows(comparison, _MARKDOWN)
     rule = ["---", *("---:" for _ in header[1:])]
@@ -92,7 +92,7 @@ def as_markdown(comparison: Comparison) -> str:
     return "\n".join([*lines, "", *(escape_markdown(line) for line in _format_caption(comparison).splitlines())]) + "\n"
 
 
-def as_csv(comparison: Comparison) -> str:
+def format_comparison_as_csv(comparison: Comparison) -> str:
     """Return the results of a strategy comparison as CSV, with unrounded means, intervals and a flag for the best."""
     import pandas as pd
 
@@ -126,7 +126,7 @@ def find_significantly_best_strategy(comparison: Comparison, measure: Comparison
         return None
     higher = measure.better_direction == "higher"
     best = (max if higher else min)(means, key=means.__getitem__)
-    sides = {paired_difference(values[best], values[label]).significant_direction for label in means if label != best}
+    sides = {paired_difference(values[best], values[label]).sign_if_significant for label in means if label != best}
     return best if sides == {"above" if higher else "below"} else None
 
 

@@ -15,7 +15,7 @@ from fedsim.analysis.figures import MetricSubplot
 from fedsim.analysis.frames import find_database_with_all_metrics, open_database_for_reading
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
-from fedsim.metrics.client_scores import CLIENTS, PREFIX, ClientScores, average_by_rounds_absent
+from fedsim.metrics.client_scores import CLIENTS, PREFIX, ClientScores, average_scores_by_rounds_absent
 from fedsim.metrics.event_json import array_from_bytes
 from fedsim.metrics.registry import get_metric_bounds
 from fedsim.store import schema
@@ -40,7 +40,7 @@ def get_global_model_metric(metric: str) -> str:
     return f"client_{metric.removeprefix('personal_')}" if metric.startswith("personal_") else metric
 
 
-def is_metric_of_untrained_model(metric: str, summary: Mapping[str, object]) -> bool:
+def evaluates_partly_untrained_model(metric: str, summary: Mapping[str, object]) -> bool:
     """Return whether a metric is meaningless because it evaluates a global model that is partly untrained.
 
     This happens with personalization, when some layers stay on the clients and are never aggregated.
@@ -65,7 +65,7 @@ def read_client_scores(store: Store, run: str) -> tuple[int, ClientScores] | Non
         query = select(blobs.name, blobs.dtype, blobs.shape, blobs.data).where(blobs.run == run, blobs.round == last)
         rows = connection.execute(query.where(blobs.name.startswith(PREFIX, autoescape=True))).all()
     vectors = {name: array_from_bytes(dtype, json.loads(shape), data) for name, dtype, shape, data in rows}
-    scores = ClientScores.from_vectors(vectors)
+    scores = ClientScores.from_named_arrays(vectors)
     return None if scores is None else (int(last), scores)
 
 
@@ -101,8 +101,10 @@ def _average_scores_by_participation(scores: ClientScores, kind: str) -> CurvePo
 
 def _average_client_scores_by_absence(scores: ClientScores, kind: str) -> CurvePoints | None:
     values = scores.get_scores_of_included_clients(kind)
-    means = average_by_rounds_absent(values, scores.rounds_absent)
-    lengths = average_by_rounds_absent(np.where(np.isnan(values), np.nan, scores.rounds_absent), scores.rounds_absent)
+    means = average_scores_by_rounds_absent(values, scores.rounds_absent)
+    lengths = average_scores_by_rounds_absent(
+        np.where(np.isnan(values), np.nan, scores.rounds_absent), scores.rounds_absent
+    )
     if len(means) < 2:
         return None
     return (

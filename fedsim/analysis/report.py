@@ -21,13 +21,18 @@ from fedsim.analysis import paper_figure
 from fedsim.analysis.confidence_bands import ConfidenceBand, compute_confidence_band
 from fedsim.analysis.figures import ForestPlot, MetricSubplot, render_panels_png
 from fedsim.analysis.frames import describe_stored_run
-from fedsim.analysis.page.page import PageSection, page
-from fedsim.analysis.paired_statistics import PairedDifference, adjust_p_values_by_holm, paired_difference, t_interval
+from fedsim.analysis.page.page import HtmlReportSection, page
+from fedsim.analysis.paired_statistics import (
+    PairedDifference,
+    adjust_p_values_by_holm,
+    compute_t_confidence_interval,
+    paired_difference,
+)
 from fedsim.analysis.participation import compute_participation_grid
 from fedsim.analysis.per_client import (
     build_client_score_plots,
+    evaluates_partly_untrained_model,
     get_global_model_metric,
-    is_metric_of_untrained_model,
     read_client_scores,
     sort_personal_metrics_first,
 )
@@ -46,12 +51,17 @@ from fedsim.analysis.staleness import build_staleness_panels
 from fedsim.analysis.tables import TextTable, format_mean_with_interval, format_number
 from fedsim.analysis.training_budgets import (
     BUDGET_METRICS,
-    MetricByBudgetCurves,
+    TrainingBudgetCurves,
     add_time_and_update_count_plots,
     build_budget_curves,
 )
 from fedsim.core import ScenarioError
-from fedsim.metrics.registry import describe_better_direction, get_display_name, get_metric_bounds, select_task_metrics
+from fedsim.metrics.registry import (
+    describe_if_higher_or_lower_is_better,
+    get_display_name,
+    get_metric_bounds,
+    select_task_metrics,
+)
 from fedsim.store.database import RunRow, Store
 from fedsim.store.queries import RunMetricKey, Series, list_metric_names, read_metric_curves
 from fedsim.system.terminal import escape_control_characters
@@ -102,7 +112,7 @@ class Report:
             (row.run, metric)
             for row in self.rows
             for metric in wanted
-            if not is_metric_of_untrained_model(metric, row.summary)
+            if not evaluates_partly_untrained_model(metric, row.summary)
         ]
         series = read_metric_curves(self.store, dict.fromkeys(pairs, -1))
         # Without personal models, each client's model is the global one.
@@ -132,7 +142,7 @@ class Report:
         )
 
     @cached_property
-    def budget_curves(self) -> list[MetricByBudgetCurves]:
+    def curves_by_time_and_updates(self) -> list[TrainingBudgetCurves]:
         """The main metric, such as test accuracy, as a function of simulated time and of the number of client updates.
 
         The list is empty unless all runs in the report simulate time.
@@ -216,7 +226,7 @@ class Report:
             {g.label: map(summaries.__getitem__, g.run_id_by_seed.values()) for g in self.run_groups}
         )
         arranged = add_time_and_update_count_plots(
-            subplots, self.budget_curves, self._get_successful_run_curves, labels
+            subplots, self.curves_by_time_and_updates, self._get_successful_run_curves, labels
         )
         return [*arranged, *staleness, *self._build_client_cluster_plots(), *self._build_client_score_plots()]
 
@@ -301,15 +311,19 @@ class Report:
                 rows.append(
                     (
                         group.label,
-                        format_mean_with_interval(t_interval(list(by_seed.values()))),
+                        format_mean_with_interval(compute_t_confidence_interval(list(by_seed.values()))),
                         str(len(by_seed)),
                         *cells,
                     )
                 )
             period = "mean over rounds" if metric in AVERAGED_METRICS else "last evaluation"
             header = ("", "mean ± 95 %", "seeds", f"difference to {self.run_groups[0].label}", "pairs", "p", "p (Holm)")
-            per_metric.append(TextTable(f"{title} ({period}{describe_better_direction(metric)})", header, tuple(rows)))
-        return per_metric + [curves.tabulate_at_equal_budget(self.run_groups[0].label) for curves in self.budget_curves]
+            per_metric.append(
+                TextTable(f"{title} ({period}{describe_if_higher_or_lower_is_better(metric)})", header, tuple(rows))
+            )
+        return per_metric + [
+            curves.tabulate_at_equal_budget(self.run_groups[0].label) for curves in self.curves_by_time_and_updates
+        ]
 
     @cached_property
     def provenance_table(self) -> TextTable:
@@ -362,7 +376,7 @@ class Report:
 
     def to_html(self) -> str:
         """Return the report as a self-contained HTML page."""
-        first, sections = self.run_groups[0], [PageSection.from_table(table) for table in self.tables]
+        first, sections = self.run_groups[0], [HtmlReportSection.from_table(table) for table in self.tables]
         pictures = (
             ("Participation", "Clients by rounds; dark cells mark participation", self.draw_participation()),
             ("Cluster membership", "Clients by rounds, colored by cluster", self.draw_client_clusters()),
@@ -372,14 +386,14 @@ class Report:
                 source = base64.b64encode(picture).decode("ascii")
                 image = f'<img alt="{description}" src="data:image/png;base64,{source}">'
                 attributes = f'class="wide" tabindex="0" role="region" aria-label="{title}"'
-                sections.append(PageSection(title, f"<div {attributes}>{image}</div>"))
+                sections.append(HtmlReportSection(title, f"<div {attributes}>{image}</div>"))
         text = f"<pre>{escape(first.runs[0].scenario)}</pre>"
         sections += [
-            PageSection.from_table(table, folded=True)
+            HtmlReportSection.from_table(table, folded=True)
             for table in (self.settings_table, self.provenance_table, self.software_versions_table)
         ]
         sections.append(
-            PageSection(f"Resolved scenario of {first.label}, seed {first.runs[0].seed}", text, folded=True)
+            HtmlReportSection(f"Resolved scenario of {first.label}, seed {first.runs[0].seed}", text, folded=True)
         )
         return page(self.title, self.panels, sections)
 

@@ -41,7 +41,7 @@ MAX_KEY_LENGTH = 200
 
 
 @dataclass(frozen=True)
-class RunDescription:
+class RunGroupingMetadata:
     """A run's metadata, used to group the runs that repeat one experiment with different seeds.
 
     `scenario` is YAML text, and `started` is a Unix time.
@@ -72,7 +72,7 @@ class SameScenarioRunGroup:
     """Runs that have the same scenario and differ only in the seed, with a label for plots and tables."""
 
     label: str
-    runs: tuple[RunDescription, ...]
+    runs: tuple[RunGroupingMetadata, ...]
 
     @cached_property
     def successful_run_ids(self) -> dict[int, str]:
@@ -95,9 +95,9 @@ class SameScenarioRunGroup:
         return ", ".join(f"{count} {status}" for status, count in counts.items())
 
 
-def _find_latest_run_per_seed(runs: Iterable[RunDescription]) -> dict[int, str]:
+def _find_latest_run_per_seed(runs: Iterable[RunGroupingMetadata]) -> dict[int, str]:
     """Return the id of the most recently started run of each seed, in order of the seeds' first appearance."""
-    latest: dict[int, RunDescription] = {}
+    latest: dict[int, RunGroupingMetadata] = {}
     for run in runs:
         if run.seed not in latest or run.started > latest[run.seed].started:
             latest[run.seed] = run
@@ -188,15 +188,15 @@ class _YamlNestingLevel:
         return f"{self.path}.{key}" if self.path else key
 
 
-def group_runs_by_scenario(runs: Sequence[RunDescription]) -> list[SameScenarioRunGroup]:
+def group_runs_by_scenario(runs: Sequence[RunGroupingMetadata]) -> list[SameScenarioRunGroup]:
     """Group runs that differ only in the seed. Each group is labeled with the settings that distinguish it.
 
     >>> text = "strategy: {{name: fedstale, beta: {}}}"
-    >>> made = [RunDescription(f"r{k}", "x", "fedstale", k % 2, text.format(k // 2)) for k in range(4)]
+    >>> made = [RunGroupingMetadata(f"r{k}", "x", "fedstale", k % 2, text.format(k // 2)) for k in range(4)]
     >>> [(group.label, sorted(group.run_id_by_seed)) for group in group_runs_by_scenario(made)]
     [('beta=0', [0, 1]), ('beta=1', [0, 1])]
     """
-    groups: dict[str | frozenset[tuple[str, str]], list[RunDescription]] = {}
+    groups: dict[str | frozenset[tuple[str, str]], list[RunGroupingMetadata]] = {}
     for run in runs:
         text = SECTION_PATTERN.sub(
             lambda match: "" if match[0].partition(":")[0] in IGNORED_SECTIONS else match[0], run.scenario
@@ -210,7 +210,7 @@ def group_runs_by_scenario(runs: Sequence[RunDescription]) -> list[SameScenarioR
     return [SameScenarioRunGroup(label, tuple(members)) for label, members in zip(labels, groups.values(), strict=True)]
 
 
-def _get_settings_shared_across_seeds(run: RunDescription) -> dict[str, str]:
+def _get_settings_shared_across_seeds(run: RunGroupingMetadata) -> dict[str, str]:
     """Return the settings that must be equal for runs to count as repeats of one experiment with different seeds.
 
     A run without a stored scenario is identified by its name and strategy.
@@ -246,7 +246,7 @@ def find_distinguishing_settings(runs: Sequence[_RunIdNameAndScenario]) -> dict[
 
     >>> text = "{{strategy: {{name: fedstale, beta: {}}}, seed: {}, rounds: 5}}"
     >>> find_distinguishing_settings(
-    ...     [RunDescription(f"r{k}", "x", "fedstale", k, text.format(k / 10, k)) for k in range(2)]
+    ...     [RunGroupingMetadata(f"r{k}", "x", "fedstale", k, text.format(k / 10, k)) for k in range(2)]
     ... )
     {'r0': 'beta=0.0', 'r1': 'beta=0.1'}
     """
@@ -282,7 +282,7 @@ def _describe_differing_settings(members: Mapping[str, Mapping[str, str]]) -> di
 
 
 def _build_run_group_labels(
-    settings: Sequence[Mapping[str, str]], members: Sequence[Sequence[RunDescription]]
+    settings: Sequence[Mapping[str, str]], members: Sequence[Sequence[RunGroupingMetadata]]
 ) -> list[str]:
     names = [{runs.name for runs in group} for group in members]
     if all(len(group) == 1 for group in names) and len(set().union(*names)) == len(names) > 1:

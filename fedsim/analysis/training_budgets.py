@@ -21,9 +21,14 @@ from fedsim.analysis.curves.x_axis import (
     get_metric_for_axis,
 )
 from fedsim.analysis.figures import ForestPlot, MetricSubplot
-from fedsim.analysis.paired_statistics import adjust_p_values_by_holm, paired_difference, t_interval
+from fedsim.analysis.paired_statistics import adjust_p_values_by_holm, compute_t_confidence_interval, paired_difference
 from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval, format_number
-from fedsim.metrics.registry import describe_better_direction, get_display_name, get_metric_bounds, higher_is_better
+from fedsim.metrics.registry import (
+    describe_if_higher_or_lower_is_better,
+    get_display_name,
+    get_metric_bounds,
+    higher_is_better,
+)
 
 BUDGET_METRICS = (get_metric_for_axis(TIME_AXIS), get_metric_for_axis(UPDATES_AXIS))
 """The stored metrics from which simulated time and the number of client updates are computed."""
@@ -36,7 +41,7 @@ AXIS_LABELS = {TIME_AXIS: "simulated seconds", UPDATES_AXIS: "client updates"}
 
 
 @dataclass(frozen=True)
-class MetricByBudgetCurves:
+class TrainingBudgetCurves:
     """One metric of several strategies as a function of the training budget: simulated time or client updates.
 
     Attributes
@@ -55,7 +60,7 @@ class MetricByBudgetCurves:
         return [float(spent[-1]) for seeds in self.runs.values() for spent, _ in seeds.values()]
 
     @property
-    def largest_budget_of_all_runs(self) -> float:
+    def max_budget_reached_by_all_runs(self) -> float:
         """The largest simulated time, or number of client updates, that all runs have reached."""
         return min(self._budgets_spent_by_runs)
 
@@ -77,8 +82,8 @@ class MetricByBudgetCurves:
 
     def tabulate_at_equal_budget(self, baseline: str) -> TextTable:
         """Return a table of each strategy's metric at equal simulated time, or after equally many client updates."""
-        budget = self.largest_budget_of_all_runs
-        name, direction = get_display_name(self.metric), describe_better_direction(self.metric)
+        budget = self.max_budget_reached_by_all_runs
+        name, direction = get_display_name(self.metric), describe_if_higher_or_lower_is_better(self.metric)
         title = f"{name} after {budget:,.6g} {AXIS_LABELS[self.axis]} (interpolated{direction})"
         return self._build_comparison_table(
             title, baseline, lambda spent, values: float(np.interp(budget, spent, values))
@@ -111,14 +116,14 @@ class MetricByBudgetCurves:
         )
         rows = []
         for label, by_seed in values.items():
-            mean, cells = t_interval(by_seed), ("baseline", "")
+            mean, cells = compute_t_confidence_interval(by_seed), ("baseline", "")
             if label != baseline:
                 cells = format_difference_with_interval(others[label], ".4g"), format_number(adjusted[label], ".2g")
             rows.append((label, format_mean_with_interval(mean), f"{mean.count}/{len(seeds)}", *cells))
         return TextTable(title, ("", "mean ± 95 %", "seeds", f"difference to {baseline}", "p (Holm)"), tuple(rows))
 
 
-def build_budget_curves(metric: str, labels: list[str], read: SeriesReader) -> list[MetricByBudgetCurves]:
+def build_budget_curves(metric: str, labels: list[str], read: SeriesReader) -> list[TrainingBudgetCurves]:
     """Return a metric's curves over simulated time and over client updates.
 
     Parameters
@@ -143,12 +148,12 @@ def build_budget_curves(metric: str, labels: list[str], read: SeriesReader) -> l
                 for seed, (rounds, values) in measured.items()
             }
         if any(runs.values()):
-            curves.append(MetricByBudgetCurves(metric, axis, runs))
+            curves.append(TrainingBudgetCurves(metric, axis, runs))
     return curves
 
 
 def add_time_and_update_count_plots(
-    panels: list[MetricSubplot | ForestPlot], budgets: list[MetricByBudgetCurves], read: SeriesReader, labels: list[str]
+    panels: list[MetricSubplot | ForestPlot], budgets: list[TrainingBudgetCurves], read: SeriesReader, labels: list[str]
 ) -> list[MetricSubplot | ForestPlot]:
     """Extend a figure of metrics by round with plots against simulated time and the number of client updates.
 

@@ -12,7 +12,7 @@ from functools import cached_property
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.paired_statistics import t_interval
+from fedsim.analysis.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.tables import (
     TextTable,
     build_final_values_caption,
@@ -20,7 +20,7 @@ from fedsim.analysis.tables import (
     format_mean_with_interval,
     format_settings,
 )
-from fedsim.metrics.registry import describe_better_direction, get_display_name, higher_is_better
+from fedsim.metrics.registry import describe_if_higher_or_lower_is_better, get_display_name, higher_is_better
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -135,7 +135,7 @@ class GridSearchResults:
             (
                 point.label,
                 *(format_hyperparameter_value(point.values[key]) if key in point.values else "" for key in keys),
-                format_mean_with_interval(t_interval(list(point.results)))
+                format_mean_with_interval(compute_t_confidence_interval(list(point.results)))
                 if self._compute_ranking_score(point) > float("-inf")
                 else "–",
                 self.describe_candidate_selection(point),
@@ -145,7 +145,7 @@ class GridSearchResults:
         others = dict.fromkeys(label for label, _ in self.skip_reasons if label not in self.best_settings_by_method)
         rows += [(label, *("" for _ in keys), "", "not tuned") for label in others]
         end, seeds = build_final_values_caption(self.last, self.num_averaged), ", ".join(map(str, self.seeds))
-        title = f"tuning: {self.selection_metric_text} ({end}{describe_better_direction(self.metric)}; seeds {seeds})"
+        title = f"tuning: {self.selection_metric_text} ({end}{describe_if_higher_or_lower_is_better(self.metric)}; seeds {seeds})"
         return TextTable(title, ("", *keys, "mean ± 95 %", ""), tuple(rows))
 
     @property

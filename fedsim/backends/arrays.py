@@ -20,7 +20,7 @@ def _get_dtype_name(dtype: np.dtype[Any]) -> str:
     return str(dtype)
 
 
-class ArrayView(Array):
+class ZeroCopyFlowerArray(Array):
     """A Flower `Array` that wraps a NumPy array without copying it.
 
     The array is not serialized within a process, nor on Ray, which transfers NumPy buffers directly. When Flower itself
@@ -48,12 +48,12 @@ class ArrayView(Array):
         return b"Array" + super().deflate().removeprefix(type(self).__qualname__.encode())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return ArrayView, (self.__dict__["_values"],)
+        return ZeroCopyFlowerArray, (self.__dict__["_values"],)
 
 
 def build_array_record(**values: npt.NDArray[Any]) -> ArrayRecord:
     """Return a Flower `ArrayRecord` that wraps the given NumPy arrays without copying or serializing them."""
     array_record = ArrayRecord()  # Passing the arrays to the constructor would serialize them.
     for name, value in values.items():
-        array_record[name] = ArrayView(value)
+        array_record[name] = ZeroCopyFlowerArray(value)
     return array_record

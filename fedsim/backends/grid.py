@@ -34,7 +34,7 @@ RoundWork = Mapping[int, Task] | Sequence[Message]
 
 
 @dataclass(frozen=True)
-class PendingTasks:
+class PendingTrainingTasks:
     """A handle for a round's training tasks after they were sent. Pass it to `NodeGrid.collect` to get the replies.
 
     The field `tasks` holds the tasks. If the work was sent as Flower messages instead, `tasks` is None, and the field
@@ -65,7 +65,7 @@ def cast_replies_to_flower_messages(replies: Iterable[Message | Reply]) -> Itera
     return cast(Iterable[Message], replies)
 
 
-class FixedNodeSetGrid(Grid):
+class FlowerGridWithFixedNodes(Grid):
     """A Flower `Grid` with `num_nodes` simulated nodes that are always connected and have consecutive ids."""
 
     _run_id: ClassVar[int] = 1
@@ -102,7 +102,7 @@ class FixedNodeSetGrid(Grid):
         return message.metadata.dst_node_id - FIRST_NODE_ID
 
 
-class NodeGrid(FixedNodeSetGrid):
+class NodeGrid(FlowerGridWithFixedNodes):
     """The base class of backends: it sends tasks to the nodes (groups of clients) and returns their replies in order.
 
     A grid can also call the nodes' methods directly, for example to save the clients' stored updates. The callback
@@ -114,7 +114,7 @@ class NodeGrid(FixedNodeSetGrid):
 
     def __init__(self, num_nodes: int, notice: NoticeCallback | None = None) -> None:
         super().__init__(num_nodes)
-        self.notice: NoticeCallback = notice or ignore_notice
+        self.notice: NoticeCallback = notice or ignore_status_message
         self.choice_reason = ""
         """Why `engine.kind: auto` chose this backend. It is empty if the scenario names the backend."""
         self.device = "cpu"
@@ -128,12 +128,12 @@ class NodeGrid(FixedNodeSetGrid):
         self._sent: dict[str, Message] = {}
         self._count = 0
 
-    def send_training_tasks(self, work: RoundWork) -> PendingTasks:
+    def send_training_tasks(self, work: RoundWork) -> PendingTrainingTasks:
         """Send a round's training tasks to the nodes, without waiting for the replies."""
         assert not isinstance(work, Mapping), "this grid accepts only Flower messages, not Task objects"
-        return PendingTasks(list(self.push_messages(work)))
+        return PendingTrainingTasks(list(self.push_messages(work)))
 
-    def collect(self, sent: PendingTasks) -> CollectedReplies:
+    def collect(self, sent: PendingTrainingTasks) -> CollectedReplies:
         """Wait for the replies to `send_training_tasks`, and return them with each worker's training time."""
         replies = self._collect_replies(sent.ids)
         return CollectedReplies(replies, dict(self.host_seconds) if replies else {})
@@ -181,13 +181,13 @@ class NodeGrid(FixedNodeSetGrid):
         """Wait for the replies to the given messages, and return their contents by message id."""
 
     @abstractmethod
-    def describe(self) -> dict[str, Any]:
+    def describe_backend_settings(self) -> dict[str, Any]:
         """Return the backend's name and settings, as written under `engine` in summary.json."""
 
     def describe_backend_and_device(self) -> dict[str, Any]:
         """Describe where the run trains: the backend, the device and, for `engine.kind: auto`, why it was chosen."""
         return {
-            **self.describe(),
+            **self.describe_backend_settings(),
             "device": self.device,
             **({"chosen": self.choice_reason} if self.choice_reason else {}),
         }
@@ -249,5 +249,5 @@ class NodeGrid(FixedNodeSetGrid):
         """Limit every later wait for a worker process to `limit_s` seconds."""
 
 
-def ignore_notice(text: str, kind: str = "waiting", host: str | None = None, round: int | None = None) -> None:
+def ignore_status_message(text: str, kind: str = "waiting", host: str | None = None, round: int | None = None) -> None:
     """Discard a message about a long wait or a lost worker process. This is the default notice callback."""

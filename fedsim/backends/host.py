@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.clients import reproducible_numerics
-from fedsim.clients.asynchronous_node import BufferedNode
+from fedsim.clients.asynchronous_node import BufferedAsyncNode
 from fedsim.clients.client_evaluation import LAST_SEEN
 from fedsim.clients.custom.client_states import ClientStateStore
 from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomTrainingInputs
-from fedsim.clients.device_arrays import CPU, ArrayDevice
+from fedsim.clients.device_arrays import CPU, TrainingDevice
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.node import GossipSettings
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.lane_batching import LaneBatcher
+from fedsim.clients.kernels.lane_batching import MultiLaneTrainer
 from fedsim.clients.memory import Memory
-from fedsim.clients.node import Node, collect_lanes_of_tasks, finish_training_tasks
+from fedsim.clients.node import Node, collect_lanes_to_train_together, finish_training_tasks
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import PersonalTrainer, create_trainer
 from fedsim.clients.storage_formats import MemoryType
@@ -100,9 +100,9 @@ class Host:
         self.num_examples = data.num_examples
         self._data = data
         self._trainers_by_mu: dict[float, Trainer] = {}
-        self.lane_batcher = LaneBatcher()
+        self.lane_batcher = MultiLaneTrainer()
         self.trainer = self._build_trainer(plan.work)
-        device, kernel = ArrayDevice(plan.device), self.trainer.kernel_choice.kernel
+        device, kernel = TrainingDevice(plan.device), self.trainer.kernel_choice.kernel
         # Custom training and the quadratic problem take and return NumPy arrays, so their updates stay on the CPU.
         self.device = CPU if kernel in ("custom", "quadratic") else device
         evaluator = cache(
@@ -111,7 +111,7 @@ class Host:
             )
         )
         self.nodes = {
-            index: (BufferedNode if plan.buffered else Node)(
+            index: (BufferedAsyncNode if plan.buffered else Node)(
                 index,
                 self._create_node_trainer(index),
                 self.create_client_memories(index) | self._create_last_local_model_storage(index),
@@ -149,7 +149,7 @@ class Host:
 
     def _create_last_local_model_storage(self, node: int) -> dict[str, Memory]:
         path = self.plan.memory_folder and self.plan.memory_folder / f"node-{node}.{LAST_SEEN}.rows"
-        size = self.trainer.layout.total_size
+        size = self.trainer.layout.num_param_and_buffer_elements
         return {LAST_SEEN: Memory(size, path=path, device=self.device)} if self.plan.last_seen else {}
 
     def create_client_memories(self, node: int) -> dict[str, Memory]:
@@ -186,7 +186,7 @@ class Host:
         These strategies treat each Flower node as one client, so the client's id equals the number of the node.
         """
         from fedsim.backends import flower_strategy_messages
-        from fedsim.backends.flower.app_training import ClientAppTraining
+        from fedsim.backends.flower.app_training import ClientAppTrainingSettings
 
         layout = self.trainer.layout
         instruction = flower_strategy_messages.decode_train_instruction(content, layout)
@@ -222,7 +222,9 @@ class Host:
         delta, buffers = np.asarray(lane.deltas[0]), None if lane.buffers is None else np.asarray(lane.buffers[0])
         # A Flower app loads its own data and reports the number of examples.
         examples = (
-            lane.examples[0] if isinstance(self.plan.custom_training, ClientAppTraining) else self.num_examples[client]
+            lane.examples[0]
+            if isinstance(self.plan.custom_training, ClientAppTrainingSettings)
+            else self.num_examples[client]
         )
         return flower_strategy_messages.encode_train_reply(
             layout, instruction, delta, int(examples), float(lane.losses[0]), buffers
@@ -273,7 +275,7 @@ class Host:
     def _train_tasks(self, tasks: Sequence[tuple[int, Task]]) -> list[Reply]:
         started = [self.nodes[node].begin_task(task) for node, task in tasks]
         # Train the lanes of all nodes in one pass; each node then sums its own results.
-        return list(finish_training_tasks(started, self.lane_batcher.train(collect_lanes_of_tasks(started))))
+        return list(finish_training_tasks(started, self.lane_batcher.train(collect_lanes_to_train_together(started))))
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on this process's nodes (groups of clients), and return the results by node.

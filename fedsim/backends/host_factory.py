@@ -10,7 +10,7 @@ from fedsim.backends.host import Host, HostSettings
 from fedsim.clients import gpu, reproducible_numerics
 from fedsim.clients.kernels.selection import LANE_BYTES
 from fedsim.core import ClientData
-from fedsim.task.plugin import move_to_device
+from fedsim.task.plugin import move_loss_or_metric_to_device
 
 if TYPE_CHECKING:
     from fedsim.backends.gossip_host import GossipHost
@@ -34,8 +34,10 @@ def create_host(plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> H
         work = replace(plan.work, lane_bytes=plan.work.lane_bytes or lane_bytes)
         task = plan.task
         if task is not None:
-            metrics = task.metrics and tuple(move_to_device(metric, plan.device) for metric in task.metrics)
-            task = replace(task, loss=move_to_device(task.loss, plan.device), metrics=metrics)
+            metrics = task.metrics and tuple(
+                move_loss_or_metric_to_device(metric, plan.device) for metric in task.metrics
+            )
+            task = replace(task, loss=move_loss_or_metric_to_device(task.loss, plan.device), metrics=metrics)
         return _instantiate_host(replace(plan, work=work, task=task), data, nodes)
 
 

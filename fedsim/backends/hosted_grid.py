@@ -2,7 +2,7 @@
 
 Each host gets one call per round and replies once. Results must be bitwise identical to those of the serial backend.
 Hosts therefore run the same `Host` class, replies hold one sum per node (group of clients), and nothing depends on the
-order in which replies arrive. A subclass provides a `HostBackend`, which starts the hosts and sends calls to them.
+order in which replies arrive. A subclass provides a `WorkerPoolInterface`, which starts the hosts and sends calls to them.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class LostError(Exception):
 
 
 @dataclass
-class HostJob:
+class WorkerRoundJob:
     """The work that one host (worker process) does in one round.
 
     Each item of `calls` is a tuple of a node, its task or Flower message, and any extra values that the backend needs.
@@ -60,7 +60,7 @@ class HostJob:
         return [(call, records.read_task_clients(call[1])) for call in self.calls if records.is_training_task(call[1])]
 
 
-class HostBackend(Protocol):
+class WorkerPoolInterface(Protocol):
     """The interface for starting, calling and replacing the hosts (worker processes or Ray actors) of a run."""
 
     limit_s: float | None
@@ -148,7 +148,7 @@ class WorkerPoolGrid(NodeGrid):
     """
 
     kind: str
-    hosts: HostBackend
+    hosts: WorkerPoolInterface
 
     def __init__(
         self,
@@ -179,7 +179,7 @@ class WorkerPoolGrid(NodeGrid):
         self.host_by_node = {node: host for host, nodes in enumerate(self.nodes_by_host) for node in nodes}
         self.published: list[Any] = []
         """References to the models that gossip hosts shared in the last phase. The driver never reads the models."""
-        self._jobs: dict[int, HostJob] = {}
+        self._jobs: dict[int, WorkerRoundJob] = {}
         self._lost: set[int] = set()
         self._losses: Counter[tuple[int, int]] = Counter()
         self._crashed: dict[int, dict[int, tuple[str, str]]] = {}
@@ -197,7 +197,9 @@ class WorkerPoolGrid(NodeGrid):
         return [host_class.resources for host_class in self._class_of]
 
     @abstractmethod
-    def build_host_jobs(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[HostJob]:
+    def build_host_jobs(
+        self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]
+    ) -> Iterable[WorkerRoundJob]:
         """Group a round's training requests into one job for each worker process.
 
         `shares` maps each worker's number to the round number and the worker's requests. The requests map a unique
@@ -205,22 +207,22 @@ class WorkerPoolGrid(NodeGrid):
         """
 
     @abstractmethod
-    def send_job(self, job: HostJob) -> Any:
+    def send_job(self, job: WorkerRoundJob) -> Any:
         """Send one round's training work to its worker process, and return a reference for waiting on the result."""
 
-    def send_jobs(self, jobs: Sequence[HostJob]) -> None:
+    def send_jobs(self, jobs: Sequence[WorkerRoundJob]) -> None:
         """Send all jobs of a round to their worker processes, without waiting for the results."""
         for job in jobs:
             job.reference = self.send_job(job)
 
     @abstractmethod
-    def train_single_client(self, job: HostJob, call: tuple[Any, ...], client: int) -> Any:
+    def train_single_client(self, job: WorkerRoundJob, call: tuple[Any, ...], client: int) -> Any:
         """Start training one client alone, to find out whether it crashes the worker process.
 
         Return a reference with which to wait for the result.
         """
 
-    def unpack_host_reply(self, job: HostJob, answer: Any) -> Any:
+    def unpack_host_reply(self, job: WorkerRoundJob, answer: Any) -> Any:
         """Unpack the result of one training round that a worker process returned.
 
         Return the replies of the worker's nodes (groups of clients), the training time in seconds, and the client
@@ -243,9 +245,11 @@ class WorkerPoolGrid(NodeGrid):
         message. The replies are returned later under the same ids.
         """
         host_of = self.choose_host_for_each_node(work.values())
-        self.dispatch_to_hosts(round, {key: (host_of[node], node, request) for key, (node, request) in work.items()})
+        self.send_requests_to_chosen_hosts(
+            round, {key: (host_of[node], node, request) for key, (node, request) in work.items()}
+        )
 
-    def dispatch_to_hosts(self, round: int, work: Mapping[str, tuple[int, int, Task | RecordDict]]) -> None:
+    def send_requests_to_chosen_hosts(self, round: int, work: Mapping[str, tuple[int, int, Task | RecordDict]]) -> None:
         """Send each of a round's training requests to the worker process that was chosen for it.
 
         `work` maps a unique request id to three values: the worker's number, the destination node (group of clients),
@@ -282,7 +286,7 @@ class WorkerPoolGrid(NodeGrid):
             first += host_class.hosts
         return host_of
 
-    def _mark_crashing_clients(self, job: HostJob) -> None:
+    def _mark_crashing_clients(self, job: WorkerRoundJob) -> None:
         """Mark the clients that crashed their worker process in this round, so that the retry skips them."""
         crashed = self._crashed.get(job.round)
         if crashed:
@@ -307,7 +311,7 @@ class WorkerPoolGrid(NodeGrid):
         self.host_seconds, self.published = seconds, published
         return {key: contents[key] for key in message_ids}
 
-    def _wait_for_job_result(self, job: HostJob) -> Any:
+    def _wait_for_job_result(self, job: WorkerRoundJob) -> Any:
         while True:
             try:
                 answer = self.hosts.wait(
@@ -323,7 +327,7 @@ class WorkerPoolGrid(NodeGrid):
                 self._mark_crashing_clients(job)
                 job.reference = self.send_job(job)
 
-    def _compute_job_time_limit(self, job: HostJob) -> float | None:
+    def _compute_job_time_limit(self, job: WorkerRoundJob) -> float | None:
         """Return how many seconds a worker process may take to train its clients in one round.
 
         Return None (no limit) if `client.timeout_s` is not set. The limit is generous, so that the worker has time to
@@ -333,7 +337,7 @@ class WorkerPoolGrid(NodeGrid):
             return None
         return TIMEOUT_MARGIN_S + 3 * self.timeout_s * sum(len(clients) for _, clients in job.list_tasks_with_clients())
 
-    def _replace_host(self, job: HostJob, lost: LostError) -> None:
+    def _replace_host(self, job: WorkerRoundJob, lost: LostError) -> None:
         """Replace a lost worker process. If it is lost repeatedly, search for the clients that crash it.
 
         Raises
@@ -367,7 +371,7 @@ class WorkerPoolGrid(NodeGrid):
             # Stored by round, so that a round that is repeated after a rollback skips the same clients.
             self._crashed.setdefault(job.round, {}).update(culprits)
 
-    def _find_crashing_clients(self, job: HostJob) -> dict[int, tuple[str, str]]:
+    def _find_crashing_clients(self, job: WorkerRoundJob) -> dict[int, tuple[str, str]]:
         """Find the clients that crash a worker process or time out, by training the worker's clients one at a time."""
         culprits: dict[int, tuple[str, str]] = {}
         limit = None if self.timeout_s is None else TIMEOUT_MARGIN_S + self.timeout_s
@@ -385,7 +389,7 @@ class WorkerPoolGrid(NodeGrid):
                     self.hosts.replace(job.host)  # The next client needs a running host.
         return culprits
 
-    def _report_notice(self, text: str, kind: str, job: HostJob) -> None:
+    def _report_notice(self, text: str, kind: str, job: WorkerRoundJob) -> None:
         self.notice(text, kind=kind, host=f"host-{job.host}", round=job.round)
 
     def replace_lost_hosts(self) -> None:
@@ -440,7 +444,7 @@ class WorkerPoolGrid(NodeGrid):
         """Limit every later wait for a worker process to `limit_s` seconds."""
         self.hosts.limit_s = limit_s
 
-    def describe(self) -> dict[str, Any]:
+    def describe_backend_settings(self) -> dict[str, Any]:
         """Return the backend's name, the nodes of each worker process and the training method, for summary.json."""
         return {
             "kind": self.kind,

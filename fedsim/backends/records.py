@@ -37,7 +37,7 @@ def build_model_record(params_record: ArrayRecord, order: ClientInstructions) ->
     return arrays.build_array_record(**{PARAMS: params_record[PARAMS].numpy(), **shared})
 
 
-def build_model_versions_record(task: Task) -> ArrayRecord:
+def build_async_model_versions_record(task: Task) -> ArrayRecord:
     """Return a Flower record with the versions of the global model that clients need in asynchronous training.
 
     Clients start at different times, so they train from different versions. The record also holds any vectors that the

@@ -8,10 +8,10 @@ from typing import Any, ClassVar
 
 from flwr.app import Message, RecordDict
 
-from fedsim.backends.grid import CollectedReplies, NodeGrid, PendingTasks, RoundWork
+from fedsim.backends.grid import CollectedReplies, NodeGrid, PendingTrainingTasks, RoundWork
 from fedsim.backends.host import HostSettings, PublishedModels
 from fedsim.backends.host_factory import create_host
-from fedsim.clients.node import PreparedTrainingTask, collect_lanes_of_tasks, finish_training_tasks
+from fedsim.clients.node import PreparedTrainingTask, collect_lanes_to_train_together, finish_training_tasks
 from fedsim.core import ClientData
 
 
@@ -28,24 +28,26 @@ class SerialGrid(NodeGrid):
         self._waiting: dict[str, tuple[int, RecordDict]] = {}
         self._published: PublishedModels = {}
 
-    def send_training_tasks(self, work: RoundWork) -> PendingTasks:
+    def send_training_tasks(self, work: RoundWork) -> PendingTrainingTasks:
         """Store a round's training tasks. The clients train only when `collect` is called."""
-        return PendingTasks(tasks=work) if isinstance(work, Mapping) else super().send_training_tasks(work)
+        return PendingTrainingTasks(tasks=work) if isinstance(work, Mapping) else super().send_training_tasks(work)
 
-    def prepare_tasks_for_batching(self, sent: PendingTasks) -> list[PreparedTrainingTask]:
+    def prepare_tasks_for_batching(self, sent: PendingTrainingTasks) -> list[PreparedTrainingTask]:
         """Prepare a round's pending training tasks, without training their clients yet.
 
         This lets the caller train the clients of several runs together in one batch.
         """
         return [self.host.nodes[node].begin_task(task) for node, task in (sent.tasks or {}).items()]
 
-    def collect(self, sent: PendingTasks) -> CollectedReplies:
+    def collect(self, sent: PendingTrainingTasks) -> CollectedReplies:
         """Train the clients of the tasks from `send_training_tasks`, and return the replies with the training time."""
         if sent.tasks is None:
             return super().collect(sent)
         began = perf_counter()
         started = self.prepare_tasks_for_batching(sent)
-        replies = list(finish_training_tasks(started, self.host.lane_batcher.train(collect_lanes_of_tasks(started))))
+        replies = list(
+            finish_training_tasks(started, self.host.lane_batcher.train(collect_lanes_to_train_together(started)))
+        )
         return CollectedReplies(replies, {"serial": perf_counter() - began} if replies else {})
 
     def submit_messages(self, batch: dict[str, Message]) -> None:
@@ -71,7 +73,7 @@ class SerialGrid(NodeGrid):
         """Return only node 0, because the serial backend runs all nodes (groups of clients) in one process."""
         return [0]
 
-    def describe(self) -> dict[str, Any]:
+    def describe_backend_settings(self) -> dict[str, Any]:
         """Return the backend's name, the number of nodes and the training method, for summary.json."""
         return {"kind": "serial", "nodes": self.num_nodes, "training": self.host.trainer.describe()}
 

@@ -15,7 +15,7 @@ from typer.core import TyperArgument, TyperCommand
 from typer.models import ArgumentInfo
 
 from fedsim.core import ScenarioError
-from fedsim.system.files import check_path
+from fedsim.system.files import check_path_is_valid
 
 CommandTable = Mapping[str, tuple[str, str]]
 
@@ -76,7 +76,7 @@ class _PlainTextHelpCommand(TyperCommand):
             if path is not None and isinstance(parameter.type, click.Path):
                 name = parameter.opts[0] if isinstance(parameter, click.Option) else parameter.make_metavar(ctx)
                 try:
-                    check_path(Path(path), name)
+                    check_path_is_valid(Path(path), name)
                 except ScenarioError as error:
                     problems.append(str(error))
         if problems:

@@ -28,7 +28,7 @@ from fedsim.conformance.rules import (
 )
 from fedsim.conformance.simulator import QuadraticProblem, RuleCheck, SimulationState, Verdict, simulate
 from fedsim.conformance.sums import (
-    check_sums_across_nodes,
+    check_sums_independent_of_node_split,
     check_unbiased,
     check_update_is_linear,
     check_weights_independent_of_cohort,
@@ -47,7 +47,7 @@ RULE_CHECKS: tuple[RuleCheck, ...] = (
     check_fixed_state_keys,
     check_resumable,
     check_weights_independent_of_cohort,
-    check_sums_across_nodes,
+    check_sums_independent_of_node_split,
     check_update_is_linear,
     check_unbiased,
     check_client_permutation_invariance,
@@ -69,7 +69,7 @@ CORRECTION_CLAIM_CHECKS: tuple[RuleCheck, ...] = (
 PARTICIPATION_CHECKS = (
     participation.check_repeatable,
     participation.check_round_order_invariance,
-    participation.check_client_ids,
+    participation.check_participant_ids_are_valid,
     participation.check_global_generators_unused,
     participation.check_cohorts_are_copies,
     participation.check_participation_frequencies,

@@ -15,7 +15,7 @@ from flwr.supercore.task_identity import TaskIdentity
 
 from fedsim.conformance.simulator import Verdict, set_check_name
 from fedsim.core.sums import Vector
-from fedsim.plugins.randomness import restoring_global_generators, seed_generators
+from fedsim.plugins.randomness import restoring_global_generators, seed_global_random_generators
 
 StrategyFactory = Callable[[], Strategy]
 CLIENTS, ROUNDS, TOLERANCE = 8, 4, 1e-5
@@ -115,7 +115,7 @@ def _run_flower_strategy_rounds(
     with _isolate_flower_and_rng_globals():
         strategy, params, records = create_strategy(), np.zeros(5), []
         for round in range(1, ROUNDS + 1):
-            seed_generators(round)
+            seed_global_random_generators(round)
             messages = list(
                 strategy.configure_train(
                     round, _build_array_record(params), ConfigRecord({"lr": 0.1}), _FakeFlowerGrid()

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.conformance.simulator import Verdict, build_not_applicable_verdict, get_global_rng_states, set_check_name
-from fedsim.plugins.randomness import restoring_global_generators, seed_generators
+from fedsim.plugins.randomness import restoring_global_generators, seed_global_random_generators
 
 
 @dataclass(frozen=True)
@@ -24,7 +24,7 @@ TrainingFunction = Callable[[Sequence[int], int, Mapping[int, bytes]], Mapping[i
 
 
 @dataclass(frozen=True)
-class TrainingFixture:
+class LocalTrainingCheckSetup:
     """The setup in which the conformance checks run a user's custom local training.
 
     Attributes
@@ -59,19 +59,19 @@ def _compare_training_results(
 
 
 @set_check_name("seeded")
-def check_repeatable(fixture: TrainingFixture) -> Verdict:
+def check_repeatable(fixture: LocalTrainingCheckSetup) -> Verdict:
     """Check that custom local training gives bitwise identical results in two runs of the same round."""
     one, other = (fixture.create_trainer()(fixture.clients, 1, {}) for _ in range(2))
     return _compare_training_results("seeded", one, other, "two runs")
 
 
 @set_check_name("generators")
-def check_global_generators_unused(fixture: TrainingFixture) -> Verdict:
+def check_global_generators_unused(fixture: LocalTrainingCheckSetup) -> Verdict:
     """Check that custom local training neither depends on the global random generators nor changes them."""
     runs, changed = [], False
     with restoring_global_generators():
         for seed in (0, 1):
-            seed_generators(seed)
+            seed_global_random_generators(seed)
             before = get_global_rng_states()
             runs.append(fixture.create_trainer()(fixture.clients, 1, {}))
             changed |= before != get_global_rng_states()
@@ -84,7 +84,7 @@ def check_global_generators_unused(fixture: TrainingFixture) -> Verdict:
 
 
 @set_check_name("shape")
-def check_update_shape(fixture: TrainingFixture) -> Verdict:
+def check_update_shape(fixture: LocalTrainingCheckSetup) -> Verdict:
     """Check that every client update has one finite number per model parameter."""
     results = fixture.create_trainer()(fixture.clients, 1, {})
     good = all(
@@ -94,7 +94,7 @@ def check_update_shape(fixture: TrainingFixture) -> Verdict:
 
 
 @set_check_name("resumes")
-def check_resumable(fixture: TrainingFixture) -> Verdict:
+def check_resumable(fixture: LocalTrainingCheckSetup) -> Verdict:
     """Check that local training gives identical results after the clients' state moves to another worker."""
     train = fixture.create_trainer()
     states = _collect_client_states(train(fixture.clients, 1, {}))
@@ -106,7 +106,7 @@ def check_resumable(fixture: TrainingFixture) -> Verdict:
 
 
 @set_check_name("keeps")
-def check_repeatable_from_client_state(fixture: TrainingFixture) -> Verdict:
+def check_repeatable_from_client_state(fixture: LocalTrainingCheckSetup) -> Verdict:
     """Check that repeating a round of local training with the same client state gives the same result."""
     train = fixture.create_trainer()
     states = _collect_client_states(train(fixture.clients, 1, {}))
@@ -118,7 +118,7 @@ def check_repeatable_from_client_state(fixture: TrainingFixture) -> Verdict:
 
 
 @set_check_name("company")
-def check_clients_train_independently(fixture: TrainingFixture) -> Verdict:
+def check_clients_train_independently(fixture: LocalTrainingCheckSetup) -> Verdict:
     """Check that a client's training result does not depend on which other clients train on the same worker."""
     together = fixture.create_trainer()(fixture.clients, 1, {})
     alone = {client: fixture.create_trainer()((client,), 1, {})[client] for client in fixture.clients}

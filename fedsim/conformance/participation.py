@@ -8,7 +8,7 @@ import numpy as np
 
 from fedsim.conformance.simulator import Verdict, build_not_applicable_verdict, get_global_rng_states, set_check_name
 from fedsim.core import EnvironmentInfo, ParticipationProcess
-from fedsim.plugins.randomness import restoring_global_generators, seed_generators
+from fedsim.plugins.randomness import restoring_global_generators, seed_global_random_generators
 
 ProcessFactory = Callable[[EnvironmentInfo], ParticipationProcess]
 """A function that builds a participation process."""
@@ -36,7 +36,7 @@ def check_repeatable(build: ProcessFactory) -> Verdict:
     schedules = []
     with restoring_global_generators():
         for seed in (0, 1):
-            seed_generators(seed)
+            seed_global_random_generators(seed)
             schedules.append(_draw_cohorts(build(_build_test_environment_info())))
     differ = [round for round, (one, other) in enumerate(zip(*schedules, strict=True), 1) if one != other]
     observed = f"{len(differ)} of {ROUNDS} rounds differ" + (f", first round {differ[0]}" if differ else "")
@@ -55,7 +55,7 @@ def check_round_order_invariance(build: ProcessFactory) -> Verdict:
 
 
 @set_check_name("ids")
-def check_client_ids(build: ProcessFactory) -> Verdict:
+def check_participant_ids_are_valid(build: ProcessFactory) -> Verdict:
     """Check that a participation process returns an ascending int64 array of valid, distinct client ids."""
     for round in range(1, ROUNDS + 1):
         cohort = build(_build_test_environment_info()).cohort(round)

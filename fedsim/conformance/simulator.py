@@ -19,8 +19,8 @@ from fedsim.core import ClientHooks, Cohort, Correction, Population, Rule
 from fedsim.core.client_hooks import (
     OWN_MODEL,
     OWN_MODEL_OFFSET,
+    ClientHookInputs,
     ClientInstructions,
-    HookInputs,
     TrainedClients,
     TrainingAdjustments,
 )
@@ -199,7 +199,7 @@ def simulate(
 
 def build_hook_inputs(
     rule: Rule, problem: QuadraticProblem, current: SimulationState, clients: Ids
-) -> tuple[ClientInstructions, HookInputs]:
+) -> tuple[ClientInstructions, ClientHookInputs]:
     """Build the argument of a strategy's `before_training` and `after_training` hooks for a simulated round.
 
     It holds the data that the server sends and the vectors that the clients have stored.
@@ -208,7 +208,7 @@ def build_hook_inputs(
     order = rule.build_instructions(current.rule_state, cohort)
     if correction is not None:
         order = order.merge(correction.build_instructions(current.correction_state, cohort))
-    return order, HookInputs(
+    return order, ClientHookInputs(
         round=cohort.round,
         params=current.params,
         stored={name: rows[clients] for name, rows in current.memories.items() if name != DELTA},
@@ -269,7 +269,7 @@ def _simulate_round(
 
 
 def _train_simulated_clients(
-    hooks: list[ClientHooks], problem: QuadraticProblem, clients: Ids, lane: HookInputs, order: ClientInstructions
+    hooks: list[ClientHooks], problem: QuadraticProblem, clients: Ids, lane: ClientHookInputs, order: ClientInstructions
 ) -> dict[str, Vector]:
     """Run the client hooks and local training. Return the clients' updates and other vectors (C, d) by name."""
     adjustments = [hook.before_training(copy_value_if_passed_to_plugin(hook, lane)) for hook in hooks]

@@ -17,7 +17,7 @@ from fedsim.conformance.simulator import (
     simulate,
 )
 from fedsim.core import Cohort, Rule
-from fedsim.core.coefficients import compute_coefficients, replace_array_in_state
+from fedsim.core.coefficients import compute_client_update_coefficients, replace_array_in_state
 from fedsim.core.contracts import Ids
 from fedsim.core.sums import DELTA, ClientDots, ClientRows, SumRequest, Vector
 
@@ -40,7 +40,7 @@ def _simulate_states_and_participants(rule: Rule) -> list[tuple[SimulationState,
 
 
 @set_check_name("adds up")
-def check_sums_across_nodes(rule: Rule) -> Verdict:
+def check_sums_independent_of_node_split(rule: Rule) -> Verdict:
     """Check that each sum that a rule requests is the same however the clients are split over workers."""
     worst, count = 0.0, 0
     for current, clients in _simulate_states_and_participants(rule):
@@ -126,7 +126,7 @@ def check_update_is_linear(rule: Rule) -> Verdict:
     weights, states = problem.population.weights, list(simulate(rule, problem, COHORTS))
     for current, after, clients in zip(states, states[1:], COHORTS, strict=False):
         cohort = Cohort(after.round, np.array(clients, np.int64))
-        used = compute_coefficients(rule, current.rule_state, cohort, weights)
+        used = compute_client_update_coefficients(rule, current.rule_state, cohort, weights)
         expected = used.fresh @ after.memories[DELTA][cohort.clients]
         if used.stale is not None:
             expected = expected + used.stale @ current.memories[DELTA]

@@ -104,7 +104,7 @@ NO_INSTRUCTIONS = ClientInstructions()
 
 
 @dataclass(frozen=True)
-class HookInputs:
+class ClientHookInputs:
     """The data that a strategy's hooks `before_training` and `after_training` receive for a batch of C clients.
 
     Attributes
@@ -280,11 +280,11 @@ class ClientHooks:
     single_model_reason: ClassVar[str | None] = None
     """The reason why the hooks cannot be used in a clustered strategy, for the error message; None if they can."""
 
-    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
+    def before_training(self, lane: ClientHookInputs) -> TrainingAdjustments:
         """Run on the clients before local training, and return changes to it, such as a term added to the gradients."""
         return NO_ADJUSTMENTS
 
-    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
+    def after_training(self, lane: ClientHookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Run on a batch of C clients after local training, and return named vectors (C, d), such as control variates.
 
         The clients store these vectors, or the server sums them. The result must include every vector that the class
@@ -292,7 +292,7 @@ class ClientHooks:
         """
         return {}
 
-    def get_reference_vectors(self, lane: HookInputs) -> Mapping[str, Rows]:
+    def get_reference_vectors(self, lane: ClientHookInputs) -> Mapping[str, Rows]:
         """Return the baselines (C, d) for compressing the vectors that clients store, such as control variates.
 
         A client compresses and uploads only the difference between its new vector and the baseline, which the server

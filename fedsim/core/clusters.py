@@ -52,7 +52,7 @@ class ClusterAssignment:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ClusterRule(Strategy, ABC):
+class ClusteredStrategy(Strategy, ABC):
     """Base class of clustered strategies, which keep several server models and assign each client to one of them.
 
     The methods are pure functions of an explicit state, which is saved in checkpoints.

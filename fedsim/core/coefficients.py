@@ -13,14 +13,14 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from fedsim.core.contracts import Cohort, Rule, RunConstant
+from fedsim.core.contracts import Cohort, ConstantDuringRun, Rule
 from fedsim.core.sums import DELTA, MODEL_LAG, ClientDots, ClientRows, Dot, SumRequest, Vector
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Coefficients:
+class ClientUpdateCoefficients:
     """The server's update of a round, written as a linear combination of the clients' new and stored updates.
 
     The update is sum_i fresh_i delta_i over the participants, plus sum_i stale_i h_i over all N clients. delta_i is
@@ -35,7 +35,7 @@ class Coefficients:
     fresh: Vector
     stale: Vector | None = None
 
-    def rescale_stored_updates(self, factors: Vector | None) -> Coefficients:
+    def rescale_stored_updates(self, factors: Vector | None) -> ClientUpdateCoefficients:
         """Return a copy in which the aggregation weight of each client's stored update is multiplied by a factor.
 
         `factors` (N,) holds one factor per client. None leaves the weights unchanged.
@@ -43,7 +43,9 @@ class Coefficients:
         return self if self.stale is None or factors is None else replace(self, stale=self.stale * factors)
 
 
-def compute_coefficients(rule: Rule, state: Any, cohort: Cohort, weights: Vector) -> Coefficients:
+def compute_client_update_coefficients(
+    rule: Rule, state: Any, cohort: Cohort, weights: Vector
+) -> ClientUpdateCoefficients:
     """Return the weight of each client's new and stored update in a round, before the server optimizer.
 
     Memory use grows with the number of participants, or with the number N of clients if the rule stores updates.
@@ -67,7 +69,7 @@ def compute_coefficients(rule: Rule, state: Any, cohort: Cohort, weights: Vector
     }
     _, update = rule.step(state, cohort, sums)
     coefficients = np.zeros(width) if update is None else update
-    return Coefficients(
+    return ClientUpdateCoefficients(
         coefficients[:num_participants], coefficients[num_participants:] if rule.stores_updates else None
     )
 
@@ -121,7 +123,7 @@ def _replace_array_in_nested_value(value: Any, old: Vector, new: Vector) -> Any:
     """Return a copy of a nested value with the array `old` replaced by `new`, or None if it does not contain `old`."""
     if value is old:
         return new
-    if isinstance(value, RunConstant):
+    if isinstance(value, ConstantDuringRun):
         return None  # a state may refer to constants, but they are not part of it
     if is_dataclass(value):
         for field in fields(value):

@@ -48,12 +48,12 @@ else:
     StateT = TypeVar("StateT")
 
 
-class RunConstant:
+class ConstantDuringRun:
     """Base class of objects that never change during a run, so that checkpoints need not save them."""
 
 
 @dataclass(frozen=True)
-class Population(RunConstant):
+class Population(ConstantDuringRun):
     """The sizes, weights and participation probabilities of all N clients of a run, available or not.
 
     Attributes

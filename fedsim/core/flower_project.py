@@ -47,7 +47,7 @@ class FlowerProject:
         files += [path for package in packages for path in _iterate_python_files(package)]
         loader = resolve_name("fedsim.plugins.loader:ModuleFolder")  # by name, because core imports no package above it
         files += [
-            Path(source.path) for source in loader(str(self.folder)).collect_sources(module).values() if source.path
+            Path(source.path) for source in loader(str(self.folder)).collect_source_code(module).values() if source.path
         ]
         return {path.relative_to(self.folder).as_posix(): path for path in sorted(files)}
 

@@ -40,7 +40,7 @@ class Buffers:
     read_only: int = 0
 
     @property
-    def writable_size(self) -> int:
+    def num_writable_elements(self) -> int:
         """The number of entries in the model buffers, such as batch norm statistics, that local training may change."""
         return self.size - self.read_only
 
@@ -48,7 +48,7 @@ class Buffers:
     def writable_names(self) -> tuple[str, ...]:
         """The names of the model buffers, such as batch norm statistics, that local training may change."""
         ends = zip(self.names, accumulate(self.sizes), strict=True)
-        return tuple(name for name, end in ends if end <= self.writable_size)
+        return tuple(name for name, end in ends if end <= self.num_writable_elements)
 
     @cached_property
     def sizes(self) -> tuple[int, ...]:
@@ -106,7 +106,7 @@ class Layout:
         return sum(self.sizes)
 
     @property
-    def total_size(self) -> int:
+    def num_param_and_buffer_elements(self) -> int:
         """The length of the model's flat vector, including parameters and buffers."""
         return self.size + self.buffers.size
 

@@ -131,7 +131,9 @@ def draw_uniforms(key: Key, *coordinates: npt.ArrayLike) -> npt.NDArray[np.float
     return (draw_random_bits(key, *coordinates) >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
 
-def draw_uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
+def draw_uniform_matrix(
+    key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.int64]
+) -> npt.NDArray[np.float64]:
     """Return a matrix of reproducible uniform random numbers, computed on the device of `columns` (CPU or GPU).
 
     Entry (i, j) depends only on the generator key `key` and on the integer indices `rows[i]` and `columns[j]`. The hash
@@ -139,7 +141,7 @@ def draw_uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArra
     their right shifts equal.
 
     >>> key, rows, columns = derive_rng_key(1, "a"), np.array([0, 7]), np.arange(50)
-    >>> np.array_equal(draw_uniform_rows(key, rows, columns), draw_uniforms(key, rows[:, None], columns))
+    >>> np.array_equal(draw_uniform_matrix(key, rows, columns), draw_uniforms(key, rows[:, None], columns))
     True
     """
 

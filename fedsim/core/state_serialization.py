@@ -19,7 +19,7 @@ from typing import IO, Any, Self, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.contracts import RunConstant
+from fedsim.core.contracts import ConstantDuringRun
 from fedsim.renamed import RENAMED
 
 SAVED_AS = "saved_as"
@@ -39,7 +39,7 @@ class VariableSizeState(ABC):
     """Base class of checkpointed states whose structure can change in a run, such as their number of clusters."""
 
     @abstractmethod
-    def build_template(self, arrays: Mapping[str, npt.NDArray[Any]]) -> Self:
+    def build_placeholder_for_restore(self, arrays: Mapping[str, npt.NDArray[Any]]) -> Self:
         """Return a placeholder server state into which the saved checkpoint `arrays` can be loaded.
 
         The placeholder has the same structure as the saved state, such as the same number of client clusters. Loading
@@ -48,7 +48,7 @@ class VariableSizeState(ABC):
 
 
 def _iterate_nested_values(value: Any) -> Iterator[tuple[str, Any]] | None:
-    if isinstance(value, RunConstant):
+    if isinstance(value, ConstantDuringRun):
         return iter(())  # a state may refer to constants, but they are not part of it
     if is_dataclass(value) and not isinstance(value, type):
         return ((_get_checkpoint_field_name(f), getattr(value, f.name)) for f in fields(value))
@@ -117,7 +117,7 @@ def _describe_state_structure(value: Any, prefix: str) -> Any:
     """
     if value is None:
         return "none"
-    if isinstance(value, RunConstant):
+    if isinstance(value, ConstantDuringRun):
         return "constant"
     if is_dataclass(value) and not isinstance(value, type):
         parts = {
@@ -202,7 +202,7 @@ def _restore_state_value(
 
     if isinstance(template, VariableSizeState):
         head = f"{prefix}." if prefix else ""
-        template = template.build_template(
+        template = template.build_placeholder_for_restore(
             {n.removeprefix(head): array for n, array in arrays.items() if n.startswith(head)}
         )
         outline = outline if OUTLINE in arrays else _describe_state_structure(template, prefix)

@@ -2,7 +2,7 @@
 
 Clients are grouped into nodes. Each node computes its part of a sum in float64, and the server adds up the parts.
 `LinearSum` and `Dot` request sums, so that no individual vector leaves its node. `ClientRows` and `ClientDots` request
-one row per client. `plan_sums` decides which requests are sent, `select_request_for_node` splits them by node, and
+one row per client. `plan_requested_update_sums` decides which requests are sent, `select_request_for_node` splits them by node, and
 `combine_node_replies` combines the results.
 
 Vectors have names. `delta` is a client's update, and its memory h_i is the last update that the client sent. Client
@@ -261,7 +261,9 @@ class LinearSum(_AggregationRequest):
         stored_at, rows = terms.memories[self.of]
         return add_weighted_rows(total, self.stale[positions[stored_at]], rows) if len(stored_at) else total
 
-    def add_absent_clients(self, total: Vector | None, clients: _Ids, places: _Ids, rows: _Rows) -> Vector | None:
+    def add_absent_clients_stored_vectors(
+        self, total: Vector | None, clients: _Ids, places: _Ids, rows: _Rows
+    ) -> Vector | None:
         """Add the weighted stored vectors, such as last updates, of this round's absent clients to a running sum.
 
         `rows` holds one stored vector per absent client. `places` holds each client's index in this sum's weights.
@@ -565,9 +567,9 @@ class StoredUpdatesRequest(_PerClientResultRequest):
     def add_client_batch(self, total: Total, terms: ClientBatchVectors) -> Total:
         """Append the previous updates of a batch of participants to `total`, the list that goes to the server."""
         positions, rows = terms.memories[DELTA]
-        return self.add_absent_clients(total, terms.clients[positions], positions, rows)
+        return self.add_absent_clients_stored_vectors(total, terms.clients[positions], positions, rows)
 
-    def add_absent_clients(self, total: Total, clients: _Ids, places: _Ids, rows: _Rows) -> Total:
+    def add_absent_clients_stored_vectors(self, total: Total, clients: _Ids, places: _Ids, rows: _Rows) -> Total:
         """Collect the stored updates of the clients that are absent in this round, to send them to the server.
 
         `rows` holds one update per client. The updates are appended to the list `total`.
@@ -624,7 +626,7 @@ def add_weighted_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -
     return total
 
 
-def create_zero_sums(asked: Mapping[str, SumRequest], size: int, buffers: int = 0) -> dict[str, Vector]:
+def create_sums_for_empty_round(asked: Mapping[str, SumRequest], size: int, buffers: int = 0) -> dict[str, Vector]:
     """Return the requested sums of client updates for a round without participants, which are all zero.
 
     A request for one row per client gets an array without rows.
@@ -677,7 +679,9 @@ class SumPlan:
         return sum(not name.startswith((ROUNDING_ERROR_PREFIX, UNSENT_PREFIX)) for name in names)
 
 
-def plan_sums(requests: Mapping[str, SumRequest], size: int, *, rounds_stored: bool, needs_cohort_sum: bool) -> SumPlan:
+def plan_requested_update_sums(
+    requests: Mapping[str, SumRequest], size: int, *, rounds_stored: bool, needs_cohort_sum: bool
+) -> SumPlan:
     """Decide which sums of client updates the workers compute in a round, so that equal sums are computed once.
 
     `requests` holds the strategy's requests by name, and `size` is the number of participants.
@@ -716,7 +720,7 @@ def plan_sums(requests: Mapping[str, SumRequest], size: int, *, rounds_stored: b
     return SumPlan(sent, source, (COHORT_SUM, 1.0))
 
 
-def group_by_node(clients: _Ids, num_nodes: int, *, include_empty: bool = False) -> list[tuple[int, _Ids]]:
+def group_clients_by_node(clients: _Ids, num_nodes: int, *, include_empty: bool = False) -> list[tuple[int, _Ids]]:
     """Group clients by the node that trains them. Return (node, positions in `clients`) pairs in ascending order."""
     nodes = clients % num_nodes
     order = nodes.argsort(kind="stable")  # A stable sort keeps the ids of each node ascending.
@@ -758,10 +762,10 @@ NO_STATISTICS: Statistics = {}
 """Empty statistics. Adding them to other statistics changes nothing."""
 
 
-def add_statistics(one: Statistics, other: Statistics) -> dict[str, float]:
+def add_training_statistics(one: Statistics, other: Statistics) -> dict[str, float]:
     """Add two mappings of statistics, such as client counts and losses, key by key.
 
-    >>> add_statistics({"clients": 2, "loss": 1.5}, {"clients": 1})
+    >>> add_training_statistics({"clients": 2, "loss": 1.5}, {"clients": 1})
     {'clients': 3, 'loss': 1.5}
     """
     return dict(one) | {name: one.get(name, 0) + value for name, value in other.items()}

@@ -17,7 +17,12 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
-from fedsim.data.partitioned import Partitioned, hold_out_per_client, hold_out_stratified, partition_examples
+from fedsim.data.partitioned import (
+    Partitioned,
+    hold_out_client_test_sets,
+    hold_out_stratified_test_set,
+    partition_examples,
+)
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.normalization import Normalization, normalize_data
 
@@ -61,10 +66,10 @@ class Digits(DatasetConfig):
         table = _load_table(_find_bundled_file())
         x = table[:, :64].astype(np.uint8).reshape(-1, 1, 8, 8)
         y = table[:, 64].copy()
-        train = hold_out_stratified(y, self.test_fraction, seed)
+        train = hold_out_stratified_test_set(y, self.test_fraction, seed)
         # Pixel values range from 0 to 16.
         partitioned = partition_examples(x, y, self.partition, self.clients, 10, seed=seed, train=train, divisor=16.0)
-        return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
+        return normalize_data(hold_out_client_test_sets(partitioned, self.test_per_client, seed), self.normalise)
 
 
 @cache

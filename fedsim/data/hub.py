@@ -18,14 +18,14 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
 from fedsim.data.lazy import attach_lazy_example_reader
 from fedsim.data.lazy_datasets import prepare_datasets_for_lazy_loading
-from fedsim.data.partitioned import Partitioned, hold_out_per_client
+from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import Array, partition_arrays
 from fedsim.data.reading.conversion import warn_if_decoded_dataset_is_large
 from fedsim.data.reading.dataframes import ColumnNames
 from fedsim.data.reading.normalization import Normalization, normalize_data
-from fedsim.plugins.dataset_cache import tracking_total_loaded_size
+from fedsim.plugins.dataset_cache import tracking_dataset_memory_use
 from fedsim.plugins.errors import InvalidPluginError
 
 
@@ -116,16 +116,16 @@ class Hub(DatasetConfig):
                 )
             except InvalidPluginError as error:
                 raise ScenarioError(f"data.path: {name}: {error}") from error
-            data = hold_out_per_client(
+            data = hold_out_client_test_sets(
                 partition(rows.arrays, name, divisor=1.0, class_names=rows.class_names), self.test_per_client, seed
             )
             return attach_lazy_example_reader(data, reader, seed, divisor=divisor, normalise=self.normalise)
-        with tracking_total_loaded_size():
+        with tracking_dataset_memory_use():
             arrays = _load_columns(splits["train"], columns)
             if "test" in splits:
                 arrays |= _load_columns(splits["test"], {"x_test": self.features, "y_test": self.labels})
         data = partition(arrays, name, divisor=divisor, allow_token_ids=self.normalise is None)
-        return normalize_data(hold_out_per_client(data, self.test_per_client, seed), self.normalise)
+        return normalize_data(hold_out_client_test_sets(data, self.test_per_client, seed), self.normalise)
 
 
 def _load_split(source: Any, name: str, split: str, columns: Iterable[str]) -> Any:

@@ -15,7 +15,7 @@ from fedsim.core import FedsimError
 from fedsim.data.lazy import Array, ExampleError, create_row_number_placeholders
 from fedsim.data.reading.conversion import (
     DatasetArrays,
-    convert_dataset,
+    convert_custom_dataset_to_arrays,
     resolve_column_names,
     select_feature_columns,
     split_features_and_target,
@@ -24,8 +24,12 @@ from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
 from fedsim.plugins.content_hash import as_array, is_huggingface_dataset, is_map_style_dataset
 from fedsim.plugins.errors import InvalidPluginError, format_error
 from fedsim.plugins.loader import ModuleSource
-from fedsim.plugins.randomness import rejecting_unseeded_generators, restoring_global_generators, seed_generators
-from fedsim.plugins.reference import TransferredSources, build_plugin_ref_from_object
+from fedsim.plugins.randomness import (
+    rejecting_unseeded_generators,
+    restoring_global_generators,
+    seed_global_random_generators,
+)
+from fedsim.plugins.reference import TransferredSourceCode, build_plugin_ref_from_object
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +37,7 @@ _MAX_SILENT_SCAN = 1000
 """fedsim warns if it must read more than this many items of a dataset only to find their targets."""
 
 
-class HuggingFaceRows:
+class HuggingFaceRowReader:
     """Gives the features of a Hugging Face dataset row by row. A transform set with `with_transform` is applied.
 
     Attributes
@@ -60,7 +64,7 @@ class HuggingFaceRows:
 
 
 @dataclass
-class DatasetReader:
+class LazyDatasetReader:
     """Reads single examples on demand from a list of PyTorch or Hugging Face datasets.
 
     The examples (rows) of all datasets are numbered consecutively, as in `ConcatDataset`.
@@ -82,11 +86,13 @@ class DatasetReader:
 
     def __getstate__(self) -> dict[str, Any]:
         # A worker process needs the source files of the user's classes before it can unpickle the datasets.
-        code = TransferredSources(self.code)
+        code = TransferredSourceCode(self.code)
         for kind in dict.fromkeys(
             type(part) for dataset in self.datasets for part in _iterate_nested_datasets(dataset)
         ):
-            code.update(build_plugin_ref_from_object(kind).collect_sources() if kind is not HuggingFaceRows else {})
+            code.update(
+                build_plugin_ref_from_object(kind).collect_source_code() if kind is not HuggingFaceRowReader else {}
+            )
         return {"_code": code, **vars(self), "code": {}}  # Entries are unpickled in this order.
 
     def add_dataset(self, dataset: Any, targets: Array) -> dict[str, Array]:
@@ -97,7 +103,7 @@ class DatasetReader:
         self.datasets.append(dataset)
         self.targets.append(targets)
         self.starts.append(self.starts[-1] + len(targets))
-        self.uses_global_generators |= not isinstance(dataset, HuggingFaceRows) or dataset.transformed
+        self.uses_global_generators |= not isinstance(dataset, HuggingFaceRowReader) or dataset.transformed
         return {"x": create_row_number_placeholders(*self.starts[-2:]), "y": targets}
 
     @contextmanager
@@ -114,9 +120,9 @@ class DatasetReader:
         number, index = self._find_dataset_and_index(row)
         dataset = self.datasets[number]
         if self.uses_global_generators:
-            seed_generators(key)
+            seed_global_random_generators(key)
         try:
-            if isinstance(dataset, HuggingFaceRows):
+            if isinstance(dataset, HuggingFaceRowReader):
                 return dataset[index]
             x, y = split_features_and_target(dataset[index], index)
         except (FedsimError, MemoryError):
@@ -148,7 +154,7 @@ class DatasetReader:
 
 def prepare_datasets_for_lazy_loading(
     datasets: Any, columns: ColumnNames, client_column: str | None, source: str
-) -> tuple[DatasetArrays, DatasetReader]:
+) -> tuple[DatasetArrays, LazyDatasetReader]:
     """Prepare a user's datasets for lazy loading: return their targets and row numbers, and a reader of the rows.
 
     Parameters
@@ -161,7 +167,7 @@ def prepare_datasets_for_lazy_loading(
     ------
     InvalidPluginError : `datasets` holds something else, or a dataset lacks the targets or columns.
     """
-    reader = DatasetReader(source)
+    reader = LazyDatasetReader(source)
 
     def replace_with_row_numbers(value: Any) -> Any:
         if isinstance(value, Mapping) and "train" in value:
@@ -182,12 +188,14 @@ def prepare_datasets_for_lazy_loading(
             else _add_torch_dataset(reader, value, columns, client_column)
         )
 
-    arrays = convert_dataset(replace_with_row_numbers(datasets), ColumnNames(), client_column or CLIENT_ID_ARRAY)
+    arrays = convert_custom_dataset_to_arrays(
+        replace_with_row_numbers(datasets), ColumnNames(), client_column or CLIENT_ID_ARRAY
+    )
     return replace(arrays, has_client_ids=arrays.has_client_ids or columns.client is not None), reader
 
 
 def _add_huggingface_dataset(
-    reader: DatasetReader, table: Any, columns: ColumnNames, client_column: str | None
+    reader: LazyDatasetReader, table: Any, columns: ColumnNames, client_column: str | None
 ) -> dict[str, Array]:
     client = columns.client or client_column
     if reader.datasets and client not in table.column_names:  # A test split needs no client IDs.
@@ -199,8 +207,8 @@ def _add_huggingface_dataset(
     )
     if table.format["type"] != "custom":
         resolve_column_names(columns, table.column_names, "a dataset")
-    rows = HuggingFaceRows(table, columns)
-    if reader.datasets and isinstance(first := reader.datasets[0], HuggingFaceRows):
+    rows = HuggingFaceRowReader(table, columns)
+    if reader.datasets and isinstance(first := reader.datasets[0], HuggingFaceRowReader):
         if set(rows.names) != set(first.names):
             raise InvalidPluginError(
                 f"the datasets have different columns, {first.names} and {rows.names}; list the columns to use in "
@@ -214,7 +222,7 @@ def _add_huggingface_dataset(
 
 
 def _add_torch_dataset(
-    reader: DatasetReader, dataset: Any, columns: ColumnNames, client_column: str | None
+    reader: LazyDatasetReader, dataset: Any, columns: ColumnNames, client_column: str | None
 ) -> dict[str, Array]:
     if columns != ColumnNames():
         raise InvalidPluginError(

@@ -15,13 +15,13 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
-from fedsim.data.partitioned import Partitioned, hold_out_per_client
+from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import (
     Array,
     ImageLayout,
-    check_arrays,
+    check_array_shapes_and_dtypes,
     check_image_layout,
     convert_to_channels_first,
     describe_nonfinite_value,
@@ -97,7 +97,7 @@ class Npz(DatasetConfig):
         except FILE_READ_ERRORS as error:
             yield "path", f"{path} cannot be read: {error}"
             return
-        yield from check_arrays(headers, str(path), self._client_column, headers)
+        yield from check_array_shapes_and_dtypes(headers, str(path), self._client_column, headers)
         if self.layout is not None:
             for name in ("x", "x_test"):
                 for text in check_image_layout(headers[name], name) if name in headers else ():
@@ -160,7 +160,7 @@ class Npz(DatasetConfig):
             seed=seed,
             allow_token_ids=self.normalise is None,
         )
-        return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
+        return normalize_data(hold_out_client_test_sets(partitioned, self.test_per_client, seed), self.normalise)
 
 
 def _find_nonfinite_arrays(path: Path) -> Iterator[tuple[str, str]]:

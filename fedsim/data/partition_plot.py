@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.data.summary import DataSummary
+from fedsim.data.summary import PartitionSummary
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -26,7 +26,7 @@ _MAX_BARS = 200
 Floats = npt.NDArray[np.float64]
 
 
-def plot_partition(summary: DataSummary, title: str, subtitle: str) -> bytes:
+def plot_partition(summary: PartitionSummary, title: str, subtitle: str) -> bytes:
     """Plot each client's size and label distribution as a PNG. With over 200 clients, a bar averages several."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
@@ -74,7 +74,7 @@ def plot_partition(summary: DataSummary, title: str, subtitle: str) -> bytes:
     return file.getvalue()
 
 
-def _sort_clients(summary: DataSummary) -> npt.NDArray[np.int64]:
+def _sort_clients(summary: PartitionSummary) -> npt.NDArray[np.int64]:
     """Order the clients for the partition plot: by their most frequent label, then by its descending share."""
     shares = summary.label_shares
     return np.lexsort((-shares.max(axis=1), shares.argmax(axis=1)))
@@ -124,7 +124,7 @@ def _label_client_axis(axes: Axes, clients: npt.NDArray[np.int64]) -> None:
         axes.set_xticks([])
 
 
-def _format_x_label(summary: DataSummary, bars: int) -> str:
+def _format_x_label(summary: PartitionSummary, bars: int) -> str:
     shown, total = len(summary.sampled_clients), len(summary.num_examples)
     which = "clients" if shown == total else f"{shown:,} of {total:,} clients"
     text = f"{which}, ordered by main label"

@@ -11,8 +11,8 @@ import numpy.typing as npt
 from fedsim.core import Examples, ScenarioError
 from fedsim.core.data import Inputs, TargetArray
 from fedsim.core.input_fields import InputFields
-from fedsim.data.partitions.assignment import NO_CLIENT, Ints, group_by_client, shuffle_within_groups
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.assignment import NO_CLIENT, Ints, group_examples_by_client, shuffle_examples_within_groups
+from fedsim.data.partitions.config import PooledDataPartition
 
 Features = npt.NDArray[np.float32] | npt.NDArray[np.uint8] | npt.NDArray[np.int64]
 
@@ -113,7 +113,7 @@ class Partitioned:
     def select_examples(self, index: Ints) -> Examples:
         """Return copies of the examples at the given indices into `x` and `y`, scaled and normalized."""
         x = _cast_and_scale_features(self.x[index], self.divisor)
-        return Examples(standardize(x, self.mean, self.std), self.y[index])
+        return Examples(standardize_features(x, self.mean, self.std), self.y[index])
 
     @property
     def own_test(self) -> Partitioned | None:
@@ -150,7 +150,7 @@ def build_partitioned_dataset(
     `train` holds the indices of the training examples (default: all). `owners` holds the client index of each training
     example. If `test` is None, the examples that no client gets form the test set.
     """
-    order, offsets = group_by_client(owners, clients)
+    order, offsets = group_examples_by_client(owners, clients)
     if train is not None:
         order = train[order]
     if test is None:
@@ -168,7 +168,7 @@ def build_partitioned_dataset(
 def partition_examples(
     x: Features,
     y: TargetArray,
-    partition: PoolPartition,
+    partition: PooledDataPartition,
     clients: int,
     classes: int,
     *,
@@ -204,13 +204,13 @@ def _select_held_out_examples(x: Features, y: TargetArray, rows: Ints) -> tuple[
     return x[held_out], y[held_out]
 
 
-def hold_out_stratified(labels: Ints, fraction: float, seed: int) -> Ints:
+def hold_out_stratified_test_set(labels: Ints, fraction: float, seed: int) -> Ints:
     """Hold out a random test set stratified by label, and return the training indices in ascending order.
 
     Of n examples, exactly floor(n * fraction) are held out. For each label, the number of held-out examples differs
     from that label's proportional share by at most one.
     """
-    order = shuffle_within_groups(labels, seed, "data.hold_out")
+    order = shuffle_examples_within_groups(labels, seed, "data.hold_out")
     # Hold out an example wherever index * fraction passes an integer, which spreads them evenly over the sorted labels.
     # The 1e-9 is needed because 0.29 * 100 is 28.999999999999996.
     steps = np.floor(np.arange(len(labels) + 1) * fraction + 1e-9)
@@ -223,7 +223,7 @@ def hold_out_stratified(labels: Ints, fraction: float, seed: int) -> Ints:
     return np.sort(order[is_train])
 
 
-def hold_out_per_client(data: Partitioned, fraction: float | None, seed: int) -> Partitioned:
+def hold_out_client_test_sets(data: Partitioned, fraction: float | None, seed: int) -> Partitioned:
     """Hold out a `fraction` of each client's examples, rounded down, as that client's local test set.
 
     If `fraction` is None, no examples are held out.
@@ -268,7 +268,7 @@ def select_train_indices_per_client(owners: Ints, fraction: float, seed: int, ke
     """
     # `test_fraction` keeps its original random stream, so that stored runs keep their split.
     purpose = "data.hold_out" if key == "test_fraction" else f"data.{key}"
-    order = shuffle_within_groups(owners, seed, purpose)
+    order = shuffle_examples_within_groups(owners, seed, purpose)
     counts = np.bincount(owners)
     rank = np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)
     is_train = rank >= np.repeat(np.floor(counts * fraction + 1e-9), counts)
@@ -280,7 +280,9 @@ def select_train_indices_per_client(owners: Ints, fraction: float, seed: int, ke
     return np.sort(order[is_train])
 
 
-def standardize(x: Inputs, mean: npt.NDArray[np.float32] | None, std: npt.NDArray[np.float32] | None) -> Inputs:
+def standardize_features(
+    x: Inputs, mean: npt.NDArray[np.float32] | None, std: npt.NDArray[np.float32] | None
+) -> Inputs:
     """Return (x - mean) / std in float32, or x itself if `mean` or `std` is None."""
     return x if mean is None or std is None else (x - mean) / std
 

@@ -22,13 +22,13 @@ from fedsim.core.config.stored_input import is_loading_saved_scenario
 from fedsim.data.config import DatasetConfig
 from fedsim.data.lazy import ExampleReader, attach_lazy_example_reader
 from fedsim.data.lazy_datasets import prepare_datasets_for_lazy_loading
-from fedsim.data.partitioned import Partitioned, hold_out_per_client, split_client_test_sets
+from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets, split_client_test_sets
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.quadratic import QuadraticData
 from fedsim.data.reading.arrays import ImageLayout, convert_to_channels_first, partition_arrays
-from fedsim.data.reading.conversion import ARRAY_NAMES, DatasetArrays, convert_dataset
+from fedsim.data.reading.conversion import ARRAY_NAMES, DatasetArrays, convert_custom_dataset_to_arrays
 from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
 from fedsim.data.reading.dict_inputs import is_dict_of_inputs, pack_dict_inputs
 from fedsim.data.reading.normalization import Normalization, normalize_data
@@ -39,10 +39,10 @@ from fedsim.plugins.errors import InvalidPluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
     PluginConfig,
+    accepts_var_kwargs,
     build_invalid_plugin_error,
     build_plugin_config,
     read_plugin_options,
-    takes_any_keyword,
 )
 from fedsim.plugins.reference import PluginRef
 
@@ -126,13 +126,15 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
             rows, reader = prepare_datasets_for_lazy_loading(
                 returned, columns, client_column, f"data.dataset: {source}"
             )
-            return _partition_lazy_data(config, source, rows, replace(reader, code=plugin_ref.collect_sources()), seed)
+            return _partition_lazy_data(
+                config, source, rows, replace(reader, code=plugin_ref.collect_source_code()), seed
+            )
         returned, input_fields = pack_dict_inputs(returned, columns)
         if input_fields is not None:
             return replace(
                 _partition_dict_inputs(config, source, returned, client_column, seed), input_fields=input_fields
             )
-        examples = convert_dataset(returned, columns, client_column or CLIENT_ID_ARRAY)
+        examples = convert_custom_dataset_to_arrays(returned, columns, client_column or CLIENT_ID_ARRAY)
         examples = replace(
             examples, arrays=convert_to_channels_first(examples.arrays, _get_builtin_data_option(config, "layout"))
         )
@@ -156,7 +158,7 @@ def _partition_dict_inputs(
                 f"in {source}"
             )
     return _partition_examples(
-        config, source, convert_dataset(packed, ColumnNames(), client_column or CLIENT_ID_ARRAY), seed
+        config, source, convert_custom_dataset_to_arrays(packed, ColumnNames(), client_column or CLIENT_ID_ARRAY), seed
     )
 
 
@@ -274,7 +276,7 @@ def _partition_examples(config: CustomData, source: str, examples: DatasetArrays
     )
     if test_mask is not None:
         return split_client_test_sets(pooled, ~test_mask[pooled.order])  # The mask is indexed by row of the pool.
-    return hold_out_per_client(pooled, config.test_per_client, seed)
+    return hold_out_client_test_sets(pooled, config.test_per_client, seed)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -336,7 +338,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         plugin_ref,
         "dataset",
         _CustomDataWithKwargs
-        if not is_data and takes_any_keyword(target) and "lazy" not in plugin_ref.option_keys
+        if not is_data and accepts_var_kwargs(target) and "lazy" not in plugin_ref.option_keys
         else CustomData,
         options=options,
         methods={"call_user_code": call_user_code},

@@ -18,7 +18,7 @@ _SAMPLED_CLIENTS = 1000
 
 
 @dataclass(frozen=True)
-class DataSummary:
+class PartitionSummary:
     """The sizes and label counts of the clients, which show how non-IID a partition is.
 
     Labels are counted for all clients, or for a sample of them if the data is generated on demand.
@@ -56,7 +56,7 @@ class DataSummary:
     def label_entropy(self) -> Floats:
         """The entropy of each client's label distribution in bits: 0 for one label, log2(classes) for uniform.
 
-        >>> DataSummary(np.array([4, 3]), np.arange(2), np.array([[2, 2], [3, 0]])).label_entropy.tolist()
+        >>> PartitionSummary(np.array([4, 3]), np.arange(2), np.array([[2, 2], [3, 0]])).label_entropy.tolist()
         [1.0, 0.0]
         """
         shares = self.label_shares
@@ -68,18 +68,18 @@ class DataSummary:
     def total_variation_distance(self) -> Floats:
         """The total variation distance, from 0 to 1, between each client's label distribution and the overall one.
 
-        >>> DataSummary(np.array([2, 2]), np.arange(2), np.array([[2, 0], [0, 2]])).total_variation_distance.tolist()
+        >>> PartitionSummary(np.array([2, 2]), np.arange(2), np.array([[2, 0], [0, 2]])).total_variation_distance.tolist()
         [0.5, 0.5]
         """
         distance: Floats = 0.5 * np.abs(self.label_shares - self.overall_label_shares).sum(axis=1)
         return distance
 
 
-def summarize_labels(data: ClientData) -> DataSummary:
+def summarize_labels(data: ClientData) -> PartitionSummary:
     """Count the labels of every client, or of 1,000 evenly spaced clients if the data is generated on demand."""
     all_clients = np.arange(data.num_clients)
     if not isinstance(data, SyntheticData):
-        return DataSummary(data.num_examples, all_clients, data.label_counts())
+        return PartitionSummary(data.num_examples, all_clients, data.label_counts())
     sample_size = min(_SAMPLED_CLIENTS, data.num_clients)
     sample = np.arange(sample_size) * data.num_clients // sample_size
-    return DataSummary(data.num_examples, sample, data.label_counts(sample))
+    return PartitionSummary(data.num_examples, sample, data.label_counts(sample))

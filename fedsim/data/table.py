@@ -16,7 +16,7 @@ from fedsim.core.config.input_files import InputFile, InputPath, hash_input_file
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.stored_input import is_loading_run_from_old_release, is_loading_saved_scenario
 from fedsim.data.config import DatasetConfig
-from fedsim.data.partitioned import Partitioned, hold_out_per_client
+from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
@@ -39,7 +39,7 @@ from fedsim.data.reading.table_encoding import EncodedTable, encode_features
 from fedsim.data.reading.table_file import open_table
 from fedsim.data.reading.table_texts import attach_text_columns
 from fedsim.data.reading.targets import find_target_warnings
-from fedsim.tabular.cells import Dialect
+from fedsim.tabular.cells import TableFormatOptions
 from fedsim.tabular.decoding import is_text_encoding
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.numbers import DecimalMark
@@ -281,7 +281,7 @@ class Table(DatasetConfig):
             if not path.is_file():
                 kind = "is a folder" if path.is_dir() else "does not exist"
                 raise ColumnError(key, f"{path} {kind}; expected a CSV, Excel, JSON Lines or Parquet file")
-        dialect = Dialect(self.encoding, self.delimiter, self.sheet, tuple(self.columns) or None)
+        dialect = TableFormatOptions(self.encoding, self.delimiter, self.sheet, tuple(self.columns) or None)
         features = self._listed_feature_names or self.features
         options = (self.label, self.client, features, self.missing, self.rename_labels or {}, self.text_columns)
         hashes = [hash_input_file(InputFile(("data", key), "", path)).sha256 for key, path in paths.items()]
@@ -327,7 +327,7 @@ class Table(DatasetConfig):
             seed=seed,
             **options,
         )
-        return hold_out_per_client(pooled, self.test_per_client, seed)
+        return hold_out_client_test_sets(pooled, self.test_per_client, seed)
 
     def _load_as_release_0_2(self, seed: int, folder: str) -> Partitioned:
         columns = ColumnNames(self.label, self._listed_feature_names or None, self.client)

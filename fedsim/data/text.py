@@ -16,7 +16,7 @@ from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.stored_input import is_loading_run_from_old_release, is_loading_saved_scenario
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.reading.token_windows import Ints, WindowSplitter, encode_characters
+from fedsim.data.reading.token_windows import Ints, TokenWindowSplitter, encode_characters
 from fedsim.tabular.decoding import decode, read_bytes
 from fedsim.tabular.errors import ReadError
 
@@ -71,7 +71,7 @@ class Text(DatasetConfig):
                 f"data.clients: {self.clients} given, but the separator {self.client!r} splits {path} into "
                 f"{len(parts)} parts; remove `clients`"
             )
-        return WindowSplitter(self.window, self.stride or self.window, self.test_fraction).build_client_data(
+        return TokenWindowSplitter(self.window, self.stride or self.window, self.test_fraction).build_client_data(
             parts, size, str(path)
         )
 

@@ -17,7 +17,7 @@ from flwr.clientapp import ClientApp
 from flwr.common.logger import log
 from flwr.serverapp import Grid, ServerApp
 
-from fedsim.backends.flower.client_app import NodeApp
+from fedsim.backends.flower.client_app import NodeClientApp
 from fedsim.backends.host import Host
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import Experiment, build_experiment
@@ -37,7 +37,7 @@ def create_apps(folder: Path) -> tuple[ServerApp, ClientApp]:
     def main(grid: Grid, context: Context) -> None:
         _run_scenario(_load_scenario(folder, *_read_run_config(context)), grid, context)
 
-    return server_app, NodeApp(
+    return server_app, NodeClientApp(
         lambda context: _create_training_host(folder, *_read_run_config(context)),
         lambda context: _load_experiment(folder, *_read_run_config(context)).inputs,
     )

@@ -24,7 +24,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 from flwr.serverapp.strategy.strategy_utils import aggregate_metricrecords
 
-from fedsim.backends.grid import FIRST_NODE_ID, FixedNodeSetGrid
+from fedsim.backends.grid import FIRST_NODE_ID, FlowerGridWithFixedNodes
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
@@ -250,7 +250,7 @@ class ServerAppStrategy(RuleStrategy):
         node_ids, count = sorted(grid.get_node_ids()), self.population.num_clients
         last_change = time.monotonic()
         wait = wait and not isinstance(
-            grid, FixedNodeSetGrid
+            grid, FlowerGridWithFixedNodes
         )  # On fedsim's own grids, a missing node is absent on purpose.
         while wait and len(node_ids) < count and (not node_ids or time.monotonic() - last_change < CONNECTION_WAIT_S):
             time.sleep(POLL_INTERVAL_S)
@@ -270,7 +270,7 @@ def _choose_client_id_for_node(grid: Grid, node: int, taken: Mapping[int, int], 
 
     This is the node's index if fedsim simulates the nodes, and otherwise the lowest unused id.
     """
-    if isinstance(grid, FixedNodeSetGrid):
+    if isinstance(grid, FlowerGridWithFixedNodes):
         return node - FIRST_NODE_ID
     return next(number for number in range(count) if number not in taken.values())
 

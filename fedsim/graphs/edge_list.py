@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Problem
-from fedsim.tabular.cells import Dialect, find_matching_columns, list_table_format_candidates, read_cells
+from fedsim.tabular.cells import TableFormatOptions, find_matching_columns, list_table_format_candidates, read_cells
 from fedsim.tabular.errors import raise_if_file_has_problems
 from fedsim.tabular.header import SAMPLE_ROWS, drop_trailing_empty_cells, normalize_column_name
 from fedsim.tabular.records import ANY_DELIMITER, Record, is_blank_row
@@ -57,7 +57,7 @@ def _read_edge_rows(path: Path) -> list[Record]:
     """
     sheets = [
         [(line, fields) for line, cells in candidate.records() if (fields := _clean_edge_row_cells(cells))]
-        for candidate in list_table_format_candidates(path, Dialect(delimiter=ANY_DELIMITER))
+        for candidate in list_table_format_candidates(path, TableFormatOptions(delimiter=ANY_DELIMITER))
     ]
     rows = max(sheets, key=lambda sheet: sum(bool(_ID.fullmatch(fields[0])) for _, fields in sheet))
     # Titles and the header have no number among their first two fields.

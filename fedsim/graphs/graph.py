@@ -64,15 +64,15 @@ class Graph:
         return int(nx.number_connected_components(graph))
 
 
-def build_directed(num_clients: int, receivers: Ids, senders: Ids) -> Graph:
+def build_directed_graph(num_clients: int, receivers: Ids, senders: Ids) -> Graph:
     """Build a graph from directed edges in any order. Self-loops and duplicates are dropped."""
     codes = np.unique((receivers * num_clients + senders)[receivers != senders])  # one sortable number per arc
     return Graph(num_clients, *np.divmod(codes, max(1, num_clients)))
 
 
-def build_undirected(num_clients: int, pairs: npt.NDArray[np.int64]) -> Graph:
+def build_undirected_graph(num_clients: int, pairs: npt.NDArray[np.int64]) -> Graph:
     """Build a graph from pairs of client ids. Each pair becomes one directed edge in each direction."""
-    return build_directed(
+    return build_directed_graph(
         num_clients, np.concatenate([pairs[:, 0], pairs[:, 1]]), np.concatenate([pairs[:, 1], pairs[:, 0]])
     )
 
@@ -81,7 +81,7 @@ def from_networkx(graph: nx.Graph[Any]) -> Graph:
     """Convert a networkx graph. Its nodes, in sorted order, become clients 0, 1, 2, ..."""
     client_of = {node: number for number, node in enumerate(sorted(graph))}
     pairs = [(client_of[a], client_of[b]) for a, b in graph.edges]
-    return build_undirected(len(client_of), np.array(pairs, np.int64).reshape(-1, 2))
+    return build_undirected_graph(len(client_of), np.array(pairs, np.int64).reshape(-1, 2))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,7 +14,7 @@ from fedsim.core import EnvironmentInfo, ScenarioError, rng
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.graphs.edge_list import read_edges
-from fedsim.graphs.graph import Graph, Problems, Topology, build_directed, build_undirected, from_networkx
+from fedsim.graphs.graph import Graph, Problems, Topology, build_directed_graph, build_undirected_graph, from_networkx
 
 Count = Annotated[int, Ge(1)]
 Probability = Annotated[float, Ge(0), Le(1)]
@@ -68,7 +68,7 @@ class Complete(Topology):
     def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the complete graph over all clients."""
         everyone = np.arange(world.num_clients, dtype=np.int64)
-        return build_directed(
+        return build_directed_graph(
             world.num_clients, *(ends.ravel() for ends in np.meshgrid(everyone, everyone, indexing="ij"))
         )
 
@@ -270,7 +270,7 @@ class EdgeList(Topology):
     def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the undirected graph from the edges listed in the scenario or in its file."""
         # Validation rejects weights in a new run. A stored run of release 0.1 may have them.
-        return build_undirected(world.num_clients, self._read_edge_pairs(world, strict=False))
+        return build_undirected_graph(world.num_clients, self._read_edge_pairs(world, strict=False))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -295,7 +295,7 @@ class OnePeerExponential(Topology):
         count = world.num_clients
         hops = max(1, (count - 1).bit_length())
         everyone = np.arange(count, dtype=np.int64)
-        return build_directed(count, everyone, (everyone - (1 << (key - 1) % hops)) % max(1, count))
+        return build_directed_graph(count, everyone, (everyone - (1 << (key - 1) % hops)) % max(1, count))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -310,7 +310,7 @@ class RandomMatching(Topology):
     def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Draw the random pairs of clients that exchange models in one gossip round. `key` is the round number."""
         order = rng.create_generator(world.seed, "topology", key).permutation(world.num_clients).astype(np.int64)
-        return build_undirected(world.num_clients, order[: len(order) // 2 * 2].reshape(-1, 2))
+        return build_undirected_graph(world.num_clients, order[: len(order) // 2 * 2].reshape(-1, 2))
 
 
 AnyTopology = Annotated[

@@ -9,7 +9,7 @@ from sqlalchemy.exc import ArgumentError
 
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
-from fedsim.system.files import check_path
+from fedsim.system.files import check_path_is_valid
 
 
 def parse_store_address(store: str | Path, start: str = "") -> URL:
@@ -46,7 +46,7 @@ def parse_store_address(store: str | Path, start: str = "") -> URL:
 
 
 def _resolve_database_path(path: str | Path, start: str) -> str:
-    return str(check_path(resolve_path(path, start).absolute(), "metrics.store"))
+    return str(check_path_is_valid(resolve_path(path, start).absolute(), "metrics.store"))
 
 
 def get_sqlite_file(url: URL) -> Path | None:

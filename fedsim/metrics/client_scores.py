@@ -51,7 +51,7 @@ class ClientScores:
         """
         return np.where(self.included[kind], self.values[kind], np.nan)
 
-    def to_vectors(self) -> Vectors:
+    def to_named_arrays(self) -> Vectors:
         """Return the clients' evaluation scores as named arrays for the results database, in float32 to save space."""
         arrays = {f"{PREFIX}{kind}_{self.metric}": self.get_scores_of_included_clients(kind) for kind in self.values}
         arrays |= {ABSENCE: self.rounds_absent} | (
@@ -60,7 +60,7 @@ class ClientScores:
         return {CLIENTS: self.clients, **{name: vector.astype(np.float32) for name, vector in arrays.items()}}
 
     @classmethod
-    def from_vectors(cls, vectors: Mapping[str, npt.NDArray[np.generic]]) -> ClientScores | None:
+    def from_named_arrays(cls, vectors: Mapping[str, npt.NDArray[np.generic]]) -> ClientScores | None:
         """Rebuild per-client scores from the arrays in the database. Return None if they are incomplete or invalid."""
         if not {CLIENTS, ABSENCE} <= vectors.keys() or len({array.shape for array in vectors.values()}) != 1:
             return None
@@ -75,12 +75,12 @@ class ClientScores:
         return cls(metric, clients, values, counted, floats[ABSENCE], floats.get(PROBABILITY))
 
 
-def average_by_rounds_absent(values: Vector, absence: Vector) -> dict[range, float]:
+def average_scores_by_rounds_absent(values: Vector, absence: Vector) -> dict[range, float]:
     """Average a per-client score over clients that have been absent for a similar number of rounds.
 
     The bins are 0, 1, 2-3, 4-7, ... rounds since the client last took part. NaN is ignored.
 
-    >>> average_by_rounds_absent(np.array([0.9, 0.5, 0.7, 0.1]), np.array([0, 2, 3, np.nan]))
+    >>> average_scores_by_rounds_absent(np.array([0.9, 0.5, 0.7, 0.1]), np.array([0, 2, 3, np.nan]))
     {range(0, 1): 0.9, range(2, 4): 0.6}
     """
     known = np.isfinite(values) & np.isfinite(absence)

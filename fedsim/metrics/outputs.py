@@ -19,7 +19,7 @@ RUN_INFO_FILE = ".run.json"
 """The file in a run folder that records what is being run and where it was started."""
 
 
-class FoldersAtRunStart(NamedTuple):
+class OriginalRunPaths(NamedTuple):
     """The absolute paths of the working directory and the run folder, as they were when a run started.
 
     They are used to resolve the run's relative output paths later, even after the run folder has moved.
@@ -29,7 +29,7 @@ class FoldersAtRunStart(NamedTuple):
     run: str
 
     @classmethod
-    def read(cls, run_folder: Path, home: Path | None = None) -> FoldersAtRunStart:
+    def read(cls, run_folder: Path, home: Path | None = None) -> OriginalRunPaths:
         """Read the paths of the working directory and the run folder that were recorded when a run started.
 
         If nothing was recorded, return the current working directory and `run_folder`. If `run_folder` is temporary and
@@ -44,7 +44,7 @@ class FoldersAtRunStart(NamedTuple):
 
 def resolve_output_path(path: str, run_folder: Path) -> Path:
     """Return the absolute form of an output `path` from a run's scenario, such as a log or checkpoint folder."""
-    start = FoldersAtRunStart.read(run_folder)
+    start = OriginalRunPaths.read(run_folder)
     return locate_moved_output_path(resolve_path(path, start.working), start.run, run_folder)
 
 
@@ -71,7 +71,7 @@ def resolve_run_database_address(run_folder: Path, given: str | None, home: Path
 
     if given is None:
         return str((home or run_folder.absolute().parent) / "fedsim.db")
-    file = get_sqlite_file(parse_store_address(given, FoldersAtRunStart.read(run_folder).working))
+    file = get_sqlite_file(parse_store_address(given, OriginalRunPaths.read(run_folder).working))
     return given if file is None else str(resolve_output_path(str(file), run_folder))
 
 

@@ -24,14 +24,14 @@ MAX_BATCH_EVENTS = 2000
 """A batch is written early when it reaches this many events."""
 
 
-class Recorder:
+class RunEventRecorder:
     """Delivers a run's events to its sinks, such as the database. Use it as a context manager, or call `close`."""
 
     def __init__(self, sinks: Sequence[Sink]) -> None:
         self._threads = [_SinkThread(sink) for sink in sinks]
         self._known: set[str] = set()
 
-    def __enter__(self) -> Recorder:
+    def __enter__(self) -> RunEventRecorder:
         return self
 
     def __exit__(self, *_: object) -> None:

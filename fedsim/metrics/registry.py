@@ -291,10 +291,10 @@ def list_reported_metrics(facts: Iterable[Fact], strategy_metrics: Iterable[str]
     )
 
 
-def describe_better_direction(name: str) -> str:
+def describe_if_higher_or_lower_is_better(name: str) -> str:
     """Return a title suffix that says whether higher or lower values of a metric are better, or "" if neither.
 
-    >>> describe_better_direction("test_accuracy"), describe_better_direction("params_norm")
+    >>> describe_if_higher_or_lower_is_better("test_accuracy"), describe_if_higher_or_lower_is_better("params_norm")
     ('; higher is better', '')
     """
     better = get_metric_or_placeholder(name).better

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from fedsim.core.errors import DiskError
 from fedsim.metrics.registry import find_metric
-from fedsim.metrics.scalars_csv import SCALARS, ScalarsCsv
+from fedsim.metrics.scalars_csv import SCALARS, ClientScalarsCsvWriter
 from fedsim.system.files import atomic_write, build_write_error, reporting_disk_errors
 
 
@@ -44,11 +44,11 @@ def format_row(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
     return ",".join(cells)
 
 
-class RoundsCsv:
+class RoundsCsvWriter:
     """Writes rounds.csv, the table with one row of metrics per round, during a run.
 
-    An existing file is continued; call `truncate` to return to an earlier round. Before saving the checkpoint of a
-    round, call `sync` and make sure that `last_written_round` has reached that round.
+    An existing file is continued; call `remove_rounds_after` to return to an earlier round. Before saving the checkpoint of a
+    round, call `flush_to_disk` and make sure that `last_written_round` has reached that round.
     """
 
     def __init__(self, path: str | Path, columns: Sequence[str]) -> None:
@@ -60,23 +60,23 @@ class RoundsCsv:
         self._size = 0
         self.last_written_round = 0
         """The last round whose row is in the file."""
-        self.scalars = ScalarsCsv(self._path.with_name(SCALARS))
+        self.scalars = ClientScalarsCsvWriter(self._path.with_name(SCALARS))
         """The writer of scalars.csv, which is truncated and synced together with this file."""
-        self.truncate(None)
+        self.remove_rounds_after(None)
 
-    def __enter__(self) -> RoundsCsv:
+    def __enter__(self) -> RoundsCsvWriter:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def truncate(self, round: int | None) -> None:
+    def remove_rounds_after(self, round: int | None) -> None:
         """Atomically remove the rows of all rounds after `round` from rounds.csv.
 
         If `round` is None, keep the rows up to the first missing or incomplete round.
         """
         if round is not None:
-            self.scalars.truncate(round)
+            self.scalars.remove_rounds_after(round)
         with reporting_disk_errors(self._path):
             rows = read_rows(self._path)
         keep = _count_consecutive_rounds(rows if round is None else rows[: max(round, 0)])
@@ -137,12 +137,12 @@ class RoundsCsv:
         self._waiting[round] = (self._waiting[round][0] | dict(values), False)
         self._write_complete_rows()
 
-    def sync(self) -> None:
+    def flush_to_disk(self) -> None:
         """Flush rounds.csv and scalars.csv to disk."""
         if self._file is not None:
             with reporting_disk_errors(self._path):
                 os.fsync(self._file.fileno())
-            self.scalars.sync()
+            self.scalars.flush_to_disk()
 
     def close(self) -> None:
         """Write the remaining rows of rounds.csv, even those that still lack evaluation metrics, and close the file.

@@ -21,7 +21,7 @@ HEADER = "round,client,scalars\n"
 Numbers = npt.NDArray[np.float32]
 
 
-class ScalarsCsv:
+class ClientScalarsCsvWriter:
     """Writes scalars.csv, which logs the clients' messages when each client sends only a few numbers.
 
     Such clients send these numbers (scalars) instead of a whole model update.
@@ -41,14 +41,14 @@ class ScalarsCsv:
                 # In append mode, `tell` returns the file's length.
                 file.write("".join(lines if file.tell() else [HEADER, *lines]))
 
-    def truncate(self, round: int) -> None:
+    def remove_rounds_after(self, round: int) -> None:
         """Remove the lines of all rounds after `round` from scalars.csv."""
         if self._path.exists():
             with reporting_disk_errors(self._path):
                 lines = [line for line in _read_complete_lines(self._path) if int(line.partition(",")[0]) <= round]
             atomic_write(self._path, (HEADER + "".join(lines)).encode())
 
-    def sync(self) -> None:
+    def flush_to_disk(self) -> None:
         """Flush scalars.csv to disk."""
         if self._path.exists():
             with reporting_disk_errors(self._path), self._path.open("rb") as file:
@@ -60,7 +60,7 @@ def _read_complete_lines(path: Path) -> list[str]:
     return [line for line in path.read_text(encoding="utf-8").splitlines(keepends=True)[1:] if line.endswith("\n")]
 
 
-def read_scalars(path: Path) -> Mapping[tuple[int, int], Numbers]:
+def read_scalars_sent_by_clients(path: Path) -> Mapping[tuple[int, int], Numbers]:
     """Read scalars.csv, and return the numbers that the clients sent, by (round, client).
 
     The file is written when each client sends only a few numbers (scalars) to the server instead of a model update.

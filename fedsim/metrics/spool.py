@@ -53,7 +53,7 @@ def parse_spool_file_header(line: bytes, path: Path) -> dict[str, Any]:
     return {}
 
 
-class Spool:
+class UndeliveredEventFile:
     """A file that buffers a run's events until the database or service can receive them.
 
     Any thread may call `append`, but only one thread at a time may call `deliver_buffered_events`.

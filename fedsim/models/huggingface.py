@@ -13,7 +13,7 @@ from annotated_types import MinLen
 from fedsim.core.config.input_files import DOWNLOAD_PREFIX, FOLDER_SUFFIX, resolve_path
 from fedsim.models.config import CustomModel
 from fedsim.models.lora import Lora
-from fedsim.models.pretrained.files import ModelFiles, check_model_folder, find_model_files, is_folder_path
+from fedsim.models.pretrained.files import ModelFiles, check_model_folder, find_model_files, is_local_model_folder
 
 if TYPE_CHECKING:
     from torch import nn
@@ -66,7 +66,7 @@ class HuggingFace(CustomModel):
 
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if `path` is a local folder that holds no model."""
-        if is_folder_path(self.path, folder):
+        if is_local_model_folder(self.path, folder):
             yield from (("path", problem) for problem in check_model_folder(resolve_path(self.path, folder)))
             if self.revision is not None:
                 yield "revision", f"applies only to a model on the hub, but {self.path} is a folder; remove it"

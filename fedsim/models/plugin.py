@@ -15,10 +15,10 @@ from fedsim.models.lora import Lora
 from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
+    accepts_var_kwargs,
     build_invalid_plugin_error,
     build_plugin_config,
     read_plugin_options,
-    takes_any_keyword,
 )
 from fedsim.plugins.reference import PluginRef
 
@@ -83,7 +83,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     options = tuple(
         replace(option, is_from_kwargs=False) if option.name in OVERRIDABLE_KEYS else option for option in options
     )
-    base = _CustomModelAcceptingKwargs if not is_instance and takes_any_keyword(plugin_ref.target) else CustomModel
+    base = _CustomModelAcceptingKwargs if not is_instance and accepts_var_kwargs(plugin_ref.target) else CustomModel
     return build_plugin_config(
         extension_point,
         plugin_ref,

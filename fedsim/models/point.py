@@ -32,7 +32,7 @@ class Point(Model):
     training_kernel_name: ClassVar[Literal["quadratic"]] = "quadratic"
 
     @property
-    def initial_points(self) -> tuple[tuple[float, ...], ...]:
+    def initial_parameter_vectors(self) -> tuple[tuple[float, ...], ...]:
         """The starting points of the optimization, from `model.init`: one vector, or one per client in gossip."""
         rows = tuple(tuple(entry) for entry in self.init if not isinstance(entry, int | float))
         return rows or (tuple(entry for entry in self.init if isinstance(entry, int | float)),)
@@ -44,10 +44,10 @@ class Point(Model):
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (scenario key, error message) pairs for initial vectors that differ in length or are not finite."""
-        lengths = sorted({len(start) for start in self.initial_points})
+        lengths = sorted({len(start) for start in self.initial_parameter_vectors})
         if lengths[0] == 0 or len(lengths) > 1:
             yield "init", f"every starting point needs the same number of coordinates, at least one; got {lengths}"
-        if not all(isfinite(number) for start in self.initial_points for number in start):
+        if not all(isfinite(number) for start in self.initial_parameter_vectors for number in start):
             yield "init", "all coordinates must be finite numbers"
 
     def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
@@ -55,7 +55,7 @@ class Point(Model):
         import torch
         from torch import nn
 
-        size = len(self.initial_points[0])
+        size = len(self.initial_parameter_vectors[0])
         if input_shape != (size,):
             raise ScenarioError(
                 f"model.init: the point has {size} coordinates, but the data has shape {input_shape}; "
@@ -84,7 +84,7 @@ class Point(Model):
         ------
         ScenarioError : `init` lists one vector per client, but the run is not gossip or has more clients than vectors.
         """
-        starts: list[Parameters] = [np.array(start, dtype=np.float32) for start in self.initial_points]
+        starts: list[Parameters] = [np.array(start, dtype=np.float32) for start in self.initial_parameter_vectors]
         if not self.has_per_node_init:
             return starts[0]
         if not numbers:

@@ -21,7 +21,7 @@ MAX_GROWTH = 1.1
 
 
 @dataclass(frozen=True)
-class MultiplicativeLrSettings(AdaptiveLrSettings):
+class MultiplicativeFedHyperSettings(AdaptiveLrSettings):
     """Settings that make FedHyper's scheduler multiply a client's learning rate by a factor after each local step.
 
     By default, the scheduler adds a term to the learning rate instead. The multiplicative variant follows the code of
@@ -53,7 +53,7 @@ class AdaptiveLrScheduler:
         """
         import torch
 
-        if isinstance(self._settings, MultiplicativeLrSettings):
+        if isinstance(self._settings, MultiplicativeFedHyperSettings):
             count, device = len(gradients[0]), gradients[0].device
             return torch.ones(count, dtype=torch.float64, device=device) if self._rates is None else self._rates[:count]
         flat = torch.cat([flatten_to_one_row_per_client(gradient).double() for gradient in gradients], dim=1)
@@ -75,12 +75,12 @@ class AdaptiveLrScheduler:
     def update_lr_multipliers(self, before: Sequence[Tensor], weights: Sequence[Tensor]) -> None:
         """Adapt FedHyper's multiplier of each client's learning rate, given the local step that was just taken.
 
-        Only FedHyper's multiplicative variant (`MultiplicativeLrSettings`) does anything here. `before` holds the
+        Only FedHyper's multiplicative variant (`MultiplicativeFedHyperSettings`) does anything here. `before` holds the
         parameters before the step, and `weights` the parameters after it.
         """
         import torch
 
-        if not isinstance(self._settings, MultiplicativeLrSettings):
+        if not isinstance(self._settings, MultiplicativeFedHyperSettings):
             return
         step = torch.cat(
             [flatten_to_one_row_per_client(new - old).double() for old, new in zip(before, weights, strict=True)], dim=1

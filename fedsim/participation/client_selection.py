@@ -31,7 +31,9 @@ class ClientSelection:
     how: Literal["uniform"] = "uniform"
     """The sampling method. With `uniform`, every subset of the available clients is equally likely."""
 
-    def apply_to(self, process: ParticipationProcess, world: EnvironmentInfo) -> ClientSamplingProcess:
+    def wrap_participation_process(
+        self, process: ParticipationProcess, world: EnvironmentInfo
+    ) -> ClientSamplingProcess:
         """Wrap a participation process so that the server samples `size` of its available clients in each round."""
         return ClientSamplingProcess(world.seed, process, self.size)
 
@@ -80,7 +82,7 @@ class ClientSamplingProcess:
     @property
     def period(self) -> int | None:
         """The number of rounds after which the participation probabilities repeat, or None if it is unknown."""
-        return periodicity.get_period(self.inner)
+        return periodicity.get_participation_period(self.inner)
 
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it has no closed form."""

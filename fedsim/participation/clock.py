@@ -100,7 +100,7 @@ class VirtualClock:
         # Round before truncating, because 33 / 1.1 is 29.999...
         return min(num_invited, max(1, int(round(num_invited / self.over_selection, 9))))
 
-    def simulate_arrivals(
+    def simulate_client_reply_times(
         self,
         round: int,
         invited: Ids,

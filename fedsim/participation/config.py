@@ -62,14 +62,14 @@ class Participation(ABC):
         >>> len(Uniform(size=3).process(EnvironmentInfo(seed=0, num_clients=10)).cohort(1))
         3
         """
-        for key, message in self.find_modulate_and_select_problems(world):
+        for key, message in self.validate_modulation_and_sampling(world):
             raise ScenarioError(f"participation.{key}: {message}")
         base = self.build_unmodified_process(world)
         if isinstance(self.modulate, Modulation):
-            base = self.modulate.apply_to(
+            base = self.modulate.wrap_participation_process(
                 base, world
             )  # This comes first: the server samples from the available clients
-        return self.select.apply_to(base, world) if isinstance(self.select, ClientSelection) else base
+        return self.select.wrap_participation_process(base, world) if isinstance(self.select, ClientSelection) else base
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> ParticipationProcess:
         """Build the participation process without time-varying probabilities (`modulate`) or sampling (`select`).
@@ -103,7 +103,7 @@ class Participation(ABC):
         """
         yield from ()
 
-    def find_modulate_and_select_problems(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
+    def validate_modulation_and_sampling(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the client sampling or the time-varying probabilities are invalid.
 
         `select` must not sample more clients than exist, and `modulate` must be applicable to their probabilities.
@@ -120,7 +120,7 @@ class Participation(ABC):
         The checks include the time-varying pattern (`modulate`) and client sampling (`select`).
         """
         yield from self.find_problems_in(world)
-        yield from self.find_modulate_and_select_problems(world)
+        yield from self.validate_modulation_and_sampling(world)
 
     def _check_time_varying_pattern(self, modulation: Modulation, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if a pattern such as a sine wave cannot scale the clients' probabilities.
@@ -166,7 +166,7 @@ class ParticipationWithProbabilities(Participation):
         yield from check_one_probability_per_client(self.probabilities, world)
 
 
-def prefix_error_keys(key: str, problems: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
+def prefix_error_keys_with_section(key: str, problems: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
     """Prefix the key of each validation error with its parent section, for example `size` -> `select.size`.
 
     The errors are (key, error message) pairs, and `key` names the parent section.

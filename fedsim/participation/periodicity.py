@@ -19,7 +19,7 @@ MAX_PERIOD, MAX_CLIENT_ROUNDS = 100_000, 200_000_000
 the computation under about 20 seconds."""
 
 
-def get_period(process: ParticipationProcess) -> int | None:
+def get_participation_period(process: ParticipationProcess) -> int | None:
     """Return the number of rounds after which a process's participation probabilities repeat, or None if unknown."""
     period: int | None = getattr(process, "period", None)
     return period
@@ -38,7 +38,7 @@ def get_round_probabilities(process: ParticipationProcess, round: int) -> Vector
     """Return each client's participation probability in one round, or None if it is unknown."""
     method = getattr(process, "expected", None)
     if method is None:
-        return process.probabilities if get_period(process) == 1 else None
+        return process.probabilities if get_participation_period(process) == 1 else None
     probabilities: Vector | None = method(round)
     return probabilities
 
@@ -72,7 +72,7 @@ def compute_mean_probabilities(process: ParticipationProcess, closed_form: Vecto
     `closed_form` is an optional estimate of the same probabilities from a formula. Where the estimate agrees with the
     computed average, the estimate is returned, because it has no rounding error from summation.
     """
-    rounds = get_period(process)
+    rounds = get_participation_period(process)
     if rounds is None or rounds > MAX_PERIOD or rounds * process.num_clients > MAX_CLIENT_ROUNDS:
         return None
     total = np.zeros(process.num_clients)
@@ -88,10 +88,10 @@ def compute_mean_probabilities(process: ParticipationProcess, closed_form: Vecto
     return np.where((total != np.rint(total)) & np.isclose(mean, closed_form, rtol=1e-12, atol=0), closed_form, mean)
 
 
-def cohort_to_probabilities(cohort: Ids, num_clients: int) -> Vector:
+def cohort_to_indicator_vector(cohort: Ids, num_clients: int) -> Vector:
     """Return the participation probabilities of a round with known participants: 1 for them and 0 for the others.
 
-    >>> cohort_to_probabilities(np.array([0, 2]), 4).tolist()
+    >>> cohort_to_indicator_vector(np.array([0, 2]), 4).tolist()
     [1.0, 0.0, 1.0, 0.0]
     """
     probabilities = np.zeros(num_clients)

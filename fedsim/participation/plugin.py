@@ -98,7 +98,7 @@ class CustomParticipationProcess:
         return PluginError(f"{self.reference}: {self.location}: {text}")
 
 
-def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def build_participation_plugin_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class for a user's participation process, which can be a class, a function or an object."""
     target = plugin_ref.target
     if isinstance(target, type) and callable(getattr(target, "process", None)):
@@ -191,6 +191,6 @@ def _check_method_signature(
 EXTENSION_POINT = ExtensionPoint(
     "fedsim.processes",
     "a process: a class with cohort(round), whose constructor takes `world`",
-    build_config_class,
+    build_participation_plugin_config,
 )
 """Describes how user-defined participation processes are loaded for the key `participation.kind`."""

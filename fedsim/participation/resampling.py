@@ -46,7 +46,7 @@ def make_cohort_sampler(
     ScenarioError : the process replays a fixed history.
     """
     _reject_fixed_schedules(config)
-    fixed_config = freeze_run_level_randomness(config, world)
+    fixed_config = freeze_drawn_probabilities_and_graphs(config, world)
 
     def cohort(round: int, draw: int) -> Ids:
         seed = derive_rng_key(world.seed, "probe", round, draw) % 2**63  # the range of a scenario's seed
@@ -67,7 +67,7 @@ def _reject_fixed_schedules(config: Participation) -> None:
             _reject_fixed_schedules(part)
 
 
-def freeze_run_level_randomness(
+def freeze_drawn_probabilities_and_graphs(
     config: Participation, world: EnvironmentInfo, *, chained: bool = False
 ) -> Participation:
     """Return a copy of a participation config in which a new seed changes only who is sampled in each round.
@@ -92,7 +92,10 @@ def freeze_run_level_randomness(
         )
     if isinstance(config, Separation):
         return replace(
-            config, of=freeze_run_level_randomness(config.of, build_nested_process_environment(world, 0), chained=True)
+            config,
+            of=freeze_drawn_probabilities_and_graphs(
+                config.of, build_nested_process_environment(world, 0), chained=True
+            ),
         )
     if isinstance(config, Walk):
         graph = config.topology.get_graph(world, 0)
@@ -102,7 +105,7 @@ def freeze_run_level_randomness(
     if isinstance(config, Groups):
         inner = config.build_environment_per_group(world)
         parts = (
-            freeze_run_level_randomness(group.process, w, chained=chained)
+            freeze_drawn_probabilities_and_graphs(group.process, w, chained=chained)
             for group, w in zip(config.groups, inner, strict=True)
         )
         groups = (replace(group, process=part) for group, part in zip(config.groups, parts, strict=True))
@@ -110,14 +113,14 @@ def freeze_run_level_randomness(
     if isinstance(config, AllOf):
         inner = config.build_environment_per_process(world)
         parts = (
-            freeze_run_level_randomness(part, w, chained=chained)
+            freeze_drawn_probabilities_and_graphs(part, w, chained=chained)
             for part, w in zip(config.processes, inner, strict=True)
         )
         return replace(config, processes=tuple(parts))
     return config
 
 
-def get_independent_probabilities(config: Participation, world: EnvironmentInfo) -> Vector | None:
+def get_probabilities_if_clients_independent(config: Participation, world: EnvironmentInfo) -> Vector | None:
     """Return each client's participation probability if clients take part independently of each other, else None."""
     if config.has_modulation_or_selection:
         return None

@@ -68,7 +68,9 @@ class ParticipationSimulator:
             if self.clock is not None:
                 silent = None if self.find_lost_replies is None else self.find_lost_replies(round, scheduled)
                 sent = self.count_message_bytes(round)
-                arrivals = self.clock.simulate_arrivals(round, scheduled, self.local_steps[scheduled], *sent, silent)
+                arrivals = self.clock.simulate_client_reply_times(
+                    round, scheduled, self.local_steps[scheduled], *sent, silent
+                )
             self._last = RoundAttendance(round, scheduled, arrivals, self.model_bytes)
         return self._last
 

@@ -19,7 +19,7 @@ from fedsim.participation.numeric_table import read_table
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.cyclic import Cyclic
 from fedsim.participation.processes.markov import Markov
-from fedsim.participation.processes.schedule import ScheduleFileProcess
+from fedsim.participation.processes.schedule import CohortFileReplayProcess
 from fedsim.participation.processes.trace import Trace
 from fedsim.participation.schedules.file import read_schedule
 
@@ -30,7 +30,7 @@ cyclic fit uses."""
 
 
 @dataclass(frozen=True)
-class FittedProcess:
+class FittedParticipationProcess:
     """A participation process that was fitted to a recorded trace of client availability, with the errors of the fit.
 
     Attributes
@@ -45,7 +45,7 @@ class FittedProcess:
     errors: Mapping[str, float]
 
 
-def fit_markov_availability(available: AvailabilityMatrix) -> FittedProcess:
+def fit_markov_availability(available: AvailabilityMatrix) -> FittedParticipationProcess:
     """Fit one two-state Markov chain to the recorded availability of all clients, by maximum likelihood.
 
     The likelihood is conditioned on the first round. A is the observed frequency with which an absent client returns,
@@ -63,10 +63,10 @@ def fit_markov_availability(available: AvailabilityMatrix) -> FittedProcess:
     p_error = hypot(p_leave * return_error, p_return * leave_error) / (p_return + p_leave) ** 2
     config = Markov(probabilities=p, activation=p_return)
     yaml = f"{{kind: markov, probabilities: {p:.6g}, activation: {p_return:.6g}}}"
-    return FittedProcess(config, yaml, {"p": p_error, "activation": return_error})
+    return FittedParticipationProcess(config, yaml, {"p": p_error, "activation": return_error})
 
 
-def fit_cyclic_availability(available: AvailabilityMatrix) -> FittedProcess:
+def fit_cyclic_availability(available: AvailabilityMatrix) -> FittedParticipationProcess:
     """Fit a periodic availability pattern to a trace, choosing the period that reproduces the trace best.
 
     For each period, all clients get a window of the observed mean length, each at its best offset. The error is the
@@ -84,7 +84,7 @@ def fit_cyclic_availability(available: AvailabilityMatrix) -> FittedProcess:
     period, window = int(periods[best]), fits[best][1]
     config = Cyclic(probabilities=window / period, period=period)
     yaml = f"{{kind: cyclic, probabilities: {window / period:.6g}, period: {period}}}"
-    return FittedProcess(config, yaml, {"share of client-rounds that differ": float(errors[best])})
+    return FittedParticipationProcess(config, yaml, {"share of client-rounds that differ": float(errors[best])})
 
 
 def _measure_cyclic_fit_error(available: AvailabilityMatrix, period: int) -> tuple[float, int]:
@@ -107,7 +107,7 @@ def _measure_cyclic_fit_error(available: AvailabilityMatrix, period: int) -> tup
     return float((available.sum() - best.sum()) / (rounds * clients)), window
 
 
-def fit_sine_availability(available: AvailabilityMatrix) -> FittedProcess:
+def fit_sine_availability(available: AvailabilityMatrix) -> FittedParticipationProcess:
     """Fit a sine wave to the share of available clients in each round t, by least squares.
 
     The model is p (a sin(2 pi t / P) + 1 - a), with peak probability p, amplitude a and period P. Given P, it is linear
@@ -135,7 +135,7 @@ def fit_sine_availability(available: AvailabilityMatrix) -> FittedProcess:
         "p": hypot(*errors),
         "amplitude": hypot(level * errors[0], swing * errors[1]) / (swing + level) ** 2,
     }
-    return FittedProcess(config, yaml, standard_errors)
+    return FittedParticipationProcess(config, yaml, standard_errors)
 
 
 def _fit_sine_wave(share: Vector, period: int) -> tuple[float, tuple[float, float], tuple[float, float]]:
@@ -149,7 +149,7 @@ def _fit_sine_wave(share: Vector, period: int) -> tuple[float, tuple[float, floa
     return squares, (float(coefficients[0]), float(coefficients[1])), (float(errors[0]), float(errors[1]))
 
 
-FIT_FUNCTIONS: Mapping[str, Callable[[AvailabilityMatrix], FittedProcess]] = {
+FIT_FUNCTIONS: Mapping[str, Callable[[AvailabilityMatrix], FittedParticipationProcess]] = {
     "markov": fit_markov_availability,
     "cyclic": fit_cyclic_availability,
     "sine": fit_sine_availability,
@@ -178,7 +178,9 @@ def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[A
         if round_s is not None:
             raise ScenarioError("--round-s: applies only to traces in seconds, not to a schedule file; leave it out")
         saved = read_schedule(path)
-        return sample_availability(ScheduleFileProcess(saved), saved.rounds), f"{saved.rounds:,} rounds of a schedule"
+        return sample_availability(
+            CohortFileReplayProcess(saved), saved.rounds
+        ), f"{saved.rounds:,} rounds of a schedule"
     if is_pickled(path):
         owners, start, end, lengths = read_availability_windows(path)
         clients, length, times = int(owners.max()) + 1, float(lengths.max()), np.floor(np.concatenate([start, end]))
@@ -202,14 +204,16 @@ def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[A
     ), f"{rounds:,} rounds of {round_s:g} s"
 
 
-def fit_process_to_trace(kind: str, available: AvailabilityMatrix) -> FittedProcess:
+def fit_process_to_trace(kind: str, available: AvailabilityMatrix) -> FittedParticipationProcess:
     """Fit a `markov`, `cyclic` or `sine` participation process to a trace. Raise ScenarioError if that fails."""
     if kind not in FIT_FUNCTIONS:
         raise ScenarioError(f"--kind: must be one of {', '.join(FIT_FUNCTIONS)}, got {kind!r}")
     return FIT_FUNCTIONS[kind](available)
 
 
-def save_fit_plot(path: Path, title: str, available: AvailabilityMatrix, fitted: FittedProcess, seed: int = 0) -> None:
+def save_fit_plot(
+    path: Path, title: str, available: AvailabilityMatrix, fitted: FittedParticipationProcess, seed: int = 0
+) -> None:
     """Save a figure that compares an availability trace with a sample of the process that was fitted to it."""
     from io import BytesIO
 

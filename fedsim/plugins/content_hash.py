@@ -14,7 +14,7 @@ from fedsim.plugins.dataset_cache import (
     CachedExamples,
     cache_dataset_examples,
     get_cached_examples,
-    tracking_total_loaded_size,
+    tracking_dataset_memory_use,
 )
 from fedsim.plugins.object_hash import has_random_generator, hash_object_contents
 from fedsim.plugins.randomness import get_random_generator_states, seeding_global_generators
@@ -75,7 +75,7 @@ def hash_examples(target: Any) -> str:
         if state_hash and state_hash == hash_object_contents(target):
             return digest
     hasher = sha256()
-    with seeding_global_generators(0), tracking_total_loaded_size():  # items may use random transforms
+    with seeding_global_generators(0), tracking_dataset_memory_use():  # items may use random transforms
         digest = hasher.hexdigest()[:16] if _add_data_to_hash(hasher, target) else ""
     if is_cacheable:
         # Hash the object's state last, because the dataset may have cached items in the meantime.
@@ -83,7 +83,7 @@ def hash_examples(target: Any) -> str:
     return digest
 
 
-def hash_example_sample(target: Any) -> str:
+def hash_subset_of_examples(target: Any) -> str:
     """Return a hash that identifies a large, lazily loaded dataset without reading all of it.
 
     The hash covers the dataset's length, its `targets` and a few evenly spaced examples.

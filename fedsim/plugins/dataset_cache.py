@@ -73,7 +73,7 @@ def drop_cached_examples(dataset: Any) -> None:
 
 
 @contextmanager
-def tracking_total_loaded_size() -> Iterator[None]:
+def tracking_dataset_memory_use() -> Iterator[None]:
     """Make the large-memory warning consider the total size of all datasets that are loaded inside this block."""
     token = _total_bytes.set([0])
     try:

@@ -32,10 +32,10 @@ from fedsim.plugins.errors import InvalidPluginError, format_error, wrap_user_me
 from fedsim.plugins.reference import (
     Hashing,
     PluginRef,
-    PythonObject,
+    PythonObjectInScenario,
     build_plugin_ref_from_object,
     is_plugin_reference,
-    resolve_reference,
+    load_plugin_from_reference,
 )
 
 T = TypeVar("T")
@@ -130,7 +130,7 @@ class ExtensionPoint:
 
         Call this for names that are not built into fedsim.
         """
-        return isinstance(name, PythonObject) or (
+        return isinstance(name, PythonObjectInScenario) or (
             isinstance(name, str) and (is_plugin_reference(name) or name in self.list_installed_names())
         )
 
@@ -146,10 +146,10 @@ class ExtensionPoint:
         """
         plugin_ref = (
             build_plugin_ref_from_object(name.target, None, hashing)
-            if isinstance(name, PythonObject)
-            else resolve_reference(name, folder, self.group)
+            if isinstance(name, PythonObjectInScenario)
+            else load_plugin_from_reference(name, folder, self.group)
         )
-        return self.get_config_class(plugin_ref.with_options(tuple(keys), folder))
+        return self.get_config_class(plugin_ref.with_option_keys(tuple(keys), folder))
 
     def get_config_class(self, plugin_ref: PluginRef) -> type:
         """Return the generated dataclass that holds a plugin's scenario options.
@@ -157,7 +157,7 @@ class ExtensionPoint:
         The class is cached, so the same plugin gets the same class for as long as that class is in use.
         """
         # with **kwargs, the section's keys are its options
-        option_keys = plugin_ref.option_keys if takes_any_keyword(plugin_ref.target) else ()
+        option_keys = plugin_ref.option_keys if accepts_var_kwargs(plugin_ref.target) else ()
         # The id cannot be reused, because the cached class keeps the target alive.
         files = tuple(plugin_ref.files.items())
         cache_key = (
@@ -178,7 +178,7 @@ class ExtensionPoint:
 _config_classes: WeakValueDictionary[Any, type] = WeakValueDictionary()
 
 
-def takes_any_keyword(target: Any) -> bool:
+def accepts_var_kwargs(target: Any) -> bool:
     """Return whether a plugin function or class has `**kwargs`, and so accepts any option from the scenario."""
     if is_dataclass(target) or not callable(target):
         return False

@@ -23,7 +23,7 @@ from typing import Any
 from fedsim.compat import find_module
 from fedsim.plugins.imports import find_imports
 from fedsim.plugins.randomness import rejecting_unseeded_generators
-from fedsim.plugins.source_files import is_installed_file
+from fedsim.plugins.source_files import is_stdlib_or_site_packages_file
 
 PACKAGE = "fedsim_code"
 """The package under which all of a user's files are imported."""
@@ -278,7 +278,7 @@ class ModuleFolder:
         """Return the source files in this plugin folder that have been edited since they were imported."""
         return [source.path for source in self.loaded.values() if not _is_source_file_unchanged(source)]
 
-    def collect_sources(self, dotted: str) -> dict[str, ModuleSource]:
+    def collect_source_code(self, dotted: str) -> dict[str, ModuleSource]:
         """Return the source code of a plugin module and of the modules that it imports from its own folder.
 
         The result is a dict by module name. Imports are found by parsing, also inside functions. Nothing is executed.
@@ -325,7 +325,7 @@ class ModuleFolder:
         This is needed if the module imports a neighboring file as a script would, with `import sibling`. It is also
         needed if one of the imported modules does so.
         """
-        sources = self.collect_sources(dotted)
+        sources = self.collect_source_code(dotted)
         bare = {name.partition(".")[0] for source in sources.values() for name in find_imports(source.text, "")}
         return any(self.resolve_top_level_import(top_name) not in (top_name, None) for top_name in bare if top_name)
 
@@ -347,7 +347,7 @@ def _is_installed_module(top_name: str) -> bool:
     except (ImportError, ValueError):
         return False
     paths = [spec.origin, *(spec.submodule_search_locations or ())] if spec is not None else []
-    return any(is_installed_file(path) for path in paths if path)
+    return any(is_stdlib_or_site_packages_file(path) for path in paths if path)
 
 
 def _is_source_file_unchanged(source: ModuleSource) -> bool:

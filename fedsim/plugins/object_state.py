@@ -34,13 +34,13 @@ PLAIN = (
 CODE = (FunctionType, BuiltinFunctionType, MethodType, ModuleType, type)
 
 
-def fingerprint_state(values: Mapping[str, Any], known: Collection[int] = ()) -> dict[str, bytes]:
+def hash_variables(values: Mapping[str, Any], known: Collection[int] = ()) -> dict[str, bytes]:
     """Hash each variable in `values`, so that a later call can detect whether user code has changed it.
 
     An array is hashed with all its contents. For an opaque object, such as an open file, only the type is hashed.
     `known` holds the `id()` of each object whose contents are ignored, such as a model's parameters.
 
-    >>> one, other = fingerprint_state({"a": [1, 2], "b": None}), fingerprint_state({"a": [1, 3], "b": None})
+    >>> one, other = hash_variables({"a": [1, 2], "b": None}), hash_variables({"a": [1, 3], "b": None})
     >>> one["a"] == other["a"], one["b"] == other["b"]
     (False, True)
     """
@@ -63,7 +63,7 @@ def hash_module_variables(owner: Any) -> dict[str, bytes]:
     return {
         f"{name} in {file}": digest
         for file, variables in _collect_module_variables(owner)
-        for name, digest in fingerprint_state(variables).items()
+        for name, digest in hash_variables(variables).items()
     }
 
 
@@ -189,7 +189,7 @@ class _VariableHashingPickler(pickle.Pickler):
         if torch is not None and isinstance(value, torch.Tensor):
             return tuple, ((str(value.dtype), tuple(value.shape), self._compute_checksum(value)),)
         if torch is not None and isinstance(value, torch.Generator):
-            return tuple, ((_compute_checksum(value.get_visits_and_positions().numpy()),),)
+            return tuple, ((_compute_checksum(value.get_visit_rates_and_walker_positions().numpy()),),)
         if torch is not None and isinstance(value, torch.nn.Module):
             # Leave out the training mode, which is set before each use, and the many empty hook tables.
             attributes = {n: v for n, v in vars(value).items() if n != "training" and (not isinstance(v, dict) or v)}

@@ -63,7 +63,7 @@ def restoring_global_generators() -> Iterator[None]:
     with _generator_lock:
         python, legacy, torch = random.getstate(), np.random.get_state(), sys.modules.get("torch")  # noqa: NPY002
         generator = getattr(torch, "default_generator", None)
-        state = None if generator is None else generator.get_visits_and_positions()
+        state = None if generator is None else generator.get_visit_rates_and_walker_positions()
         try:
             yield
         finally:
@@ -78,11 +78,11 @@ def seeding_global_generators(*key: int) -> Iterator[None]:
     """Seed the global random generators with the integers `key` inside this block, and restore them afterward."""
     number = int(np.random.SeedSequence(key).generate_state(1)[0])
     with restoring_global_generators():
-        seed_generators(number)
+        seed_global_random_generators(number)
         yield
 
 
-def seed_generators(number: int) -> None:
+def seed_global_random_generators(number: int) -> None:
     """Seed the global random generators of Python, NumPy and PyTorch with a number below 2**63.
 
     Call this only inside a `restoring_global_generators` block, which restores their previous states afterward.
@@ -100,7 +100,7 @@ def get_random_generator_states() -> tuple[Any, ...]:
     """
     legacy: Any = np.random.get_state()  # noqa: NPY002
     generator = getattr(sys.modules.get("torch"), "default_generator", None)
-    torch_state = None if generator is None else generator.get_visits_and_positions().numpy().tobytes()
+    torch_state = None if generator is None else generator.get_visit_rates_and_walker_positions().numpy().tobytes()
     return random.getstate(), legacy[1].tobytes(), legacy[2:], torch_state
 
 

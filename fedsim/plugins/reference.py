@@ -19,7 +19,7 @@ from types import ModuleType
 from typing import Any, Literal
 
 from fedsim.core.config.input_files import resolve_path
-from fedsim.plugins.content_hash import hash_example_sample, hash_examples
+from fedsim.plugins.content_hash import hash_examples, hash_subset_of_examples
 from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.errors import InvalidPluginError, PluginError, format_error
 from fedsim.plugins.loader import (
@@ -33,8 +33,8 @@ from fedsim.plugins.loader import (
     locate_user_module,
     register_transferred_source_code,
 )
-from fedsim.plugins.source_files import is_installed_file
-from fedsim.plugins.stale_modules import find_edited_files
+from fedsim.plugins.source_files import is_stdlib_or_site_packages_file
+from fedsim.plugins.stale_modules import find_files_edited_since_import
 from fedsim.plugins.suggestions import did_you_mean
 
 OBJECT_PREFIX = "object"
@@ -45,7 +45,7 @@ Hashing = Literal["all", "sample", "none"]
 """How many examples of a dataset object are read to compute its hash."""
 
 
-class PythonObject:
+class PythonObjectInScenario:
     """A wrapper for a Python object, such as a model class, that a scenario contains in place of a name."""
 
     def __init__(self, target: Any) -> None:
@@ -56,7 +56,7 @@ class PythonObject:
         return f"the class {owner.__qualname__}" if isinstance(self.target, type) else str(owner.__qualname__)
 
 
-class ObjectReference(str):
+class PluginNameWithObject(str):
     """A string that names a plugin which was passed as a Python object, with that object attached to it.
 
     When the scenario is saved to a file, only the string is written.
@@ -66,7 +66,7 @@ class ObjectReference(str):
     target: Any
 
     @classmethod
-    def from_object(cls, text: str, target: Any) -> ObjectReference:
+    def from_object(cls, text: str, target: Any) -> PluginNameWithObject:
         """Create the string that names a plugin in a scenario, with the plugin's Python object attached to it."""
         reference = cls(text)
         reference.target = target
@@ -74,7 +74,7 @@ class ObjectReference(str):
 
     def __reduce__(self) -> tuple[Any, ...]:
         if self.startswith(f"{OBJECT_PREFIX}:"):
-            return ObjectReference.from_object, (str(self), self.target)
+            return PluginNameWithObject.from_object, (str(self), self.target)
         return str, (str(self),)
 
 
@@ -117,7 +117,7 @@ class PluginRef:
     @property
     def location(self) -> str:
         """Where the plugin is defined, as FILE:LINE, or else the plugin's name as written in the scenario."""
-        return locate_definition(self.target) or str(self.text)
+        return find_definition_file_and_line(self.target) or str(self.text)
 
     def copy_plugin_object(self) -> Any:
         """Return a deep copy of the plugin object, so that one run's changes to it do not affect another run."""
@@ -127,14 +127,14 @@ class PluginRef:
             why = f"each run needs a copy of this object, but it cannot be copied ({type(error).__name__}: {error})"
             raise PluginError(f"{self.text}: {why}; pass its class instead") from error
 
-    def with_options(self, keys: tuple[str, ...], folder: str) -> PluginRef:
+    def with_option_keys(self, keys: tuple[str, ...], folder: str) -> PluginRef:
         """Return a copy of this loaded plugin that records the names of the options that the scenario sets for it.
 
         The copy also records the folder against which relative paths in these options are resolved.
         """
         return replace(self, option_keys=keys, folder=os.path.abspath(folder))
 
-    def collect_sources(self) -> dict[str, ModuleSource]:
+    def collect_source_code(self) -> dict[str, ModuleSource]:
         """Return the plugin's source code as this process imported it, so that it can be sent to another machine."""
         if self.import_folder is None:
             return {}
@@ -142,18 +142,22 @@ class PluginRef:
         inside = self.module.removeprefix(f"{self.import_folder.prefix}.") if self.import_folder.prefix else self.module
         return {
             self.import_folder.get_full_module_name(name): imported.get(name, source)
-            for name, source in self.import_folder.collect_sources(inside).items()
+            for name, source in self.import_folder.collect_source_code(inside).items()
         }
 
     def list_edited_files(self) -> list[str]:
         """Return the plugin's files that were edited after Python imported them, and that fedsim cannot reload."""
-        return [] if locate_user_module(self.module) else find_edited_files([str(file) for file in self.files.values()])
+        return (
+            []
+            if locate_user_module(self.module)
+            else find_files_edited_since_import([str(file) for file in self.files.values()])
+        )
 
     def __reduce__(self) -> tuple[Any, ...]:
         if not self.module:
             return PluginRef, (self.text, self.target, {}, "", "", self.option_keys, None, False, self.folder)
         fields = str(self.text), self.module, self.name, dict(self.files), self.option_keys, self.folder
-        return _unpickle_plugin_ref, (self.collect_sources(), *fields)
+        return _unpickle_plugin_ref, (self.collect_source_code(), *fields)
 
 
 def _unpickle_plugin_ref(
@@ -170,17 +174,17 @@ def _unpickle_plugin_ref(
     return PluginRef(text, target, files, module, name, given, folder=folder)
 
 
-class ValueWithSourceCode:
+class ObjectWithClassSourceCode:
     """A wrapper that pickles a value together with the source code of its class. It unpickles as the plain value."""
 
     def __init__(self, value: Any, sources: Mapping[str, ModuleSource]) -> None:
         self._value, self._sources = value, sources
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickle_value_with_source_code, (TransferredSources(self._sources), self._value)
+        return _unpickle_value_with_source_code, (TransferredSourceCode(self._sources), self._value)
 
 
-class TransferredSources(dict[str, ModuleSource]):
+class TransferredSourceCode(dict[str, ModuleSource]):
     """A plugin's source code, packed for sending to a worker. Unpickling it makes the code importable there.
 
     The worker unpickles this source code first, and then the objects whose classes the code defines.
@@ -199,11 +203,11 @@ def attach_class_source_code(value: Any) -> Any:
     cls = type(value)
     if cls.__module__.partition(".")[0] in ("fedsim", "builtins", "numpy"):
         return value
-    sources = build_plugin_ref_from_object(cls).collect_sources()
-    return ValueWithSourceCode(value, sources) if sources else value
+    sources = build_plugin_ref_from_object(cls).collect_source_code()
+    return ObjectWithClassSourceCode(value, sources) if sources else value
 
 
-def locate_definition(target: Any) -> str:
+def find_definition_file_and_line(target: Any) -> str:
     """Return FILE:LINE of a class or function, or of an object's class; empty when it has no source."""
     owner = target if inspect.isclass(target) or inspect.isroutine(target) else type(target)
     try:
@@ -225,7 +229,7 @@ def _is_file_path(path: str) -> bool:
     return path.endswith(".py") or path.startswith(("./", "../", "/", "~"))
 
 
-def resolve_reference(reference: str, folder: str, group: str) -> PluginRef:
+def load_plugin_from_reference(reference: str, folder: str, group: str) -> PluginRef:
     """Import the plugin that a reference such as `./file.py:Name` names.
 
     A file path is relative to `folder`. A plain name is looked up among the Python entry points that installed packages
@@ -235,7 +239,7 @@ def resolve_reference(reference: str, folder: str, group: str) -> PluginRef:
     ------
     InvalidPluginError : the target does not exist, or its module cannot be imported.
     """
-    if isinstance(reference, ObjectReference):
+    if isinstance(reference, PluginNameWithObject):
         return build_plugin_ref_from_object(reference.target, reference)
     if not is_plugin_reference(reference):
         return replace(_load_plugin_from_module(find_entry_points(group)[reference].value, folder), text=reference)
@@ -334,7 +338,7 @@ def _list_folder_contents(folder: str) -> list[str]:
 def _list_source_files(folder: ModuleFolder, dotted: str, name: str) -> dict[str, Path]:
     """Return the source files of a plugin's module and of its local imports, by their paths within the folder."""
     files = {}
-    for inside, source in folder.collect_sources(dotted).items():
+    for inside, source in folder.collect_source_code(dotted).items():
         if not source.path:  # a folder without `__init__.py`
             continue
         role = Path(source.path).relative_to(folder.path).as_posix()
@@ -345,7 +349,12 @@ def _list_source_files(folder: ModuleFolder, dotted: str, name: str) -> dict[str
 def _find_import_root(module: ModuleType) -> ModuleFolder | None:
     """Return the folder from which a user's module was imported, or None for an installed package or fedsim."""
     file = getattr(module, "__file__", None)
-    if not file or not file.endswith(".py") or is_installed_file(file) or module.__name__.startswith("fedsim."):
+    if (
+        not file
+        or not file.endswith(".py")
+        or is_stdlib_or_site_packages_file(file)
+        or module.__name__.startswith("fedsim.")
+    ):
         return None
     parts = module.__name__.split(".")
     up = len(parts) - (0 if os.path.basename(file) == "__init__.py" else 1)
@@ -389,7 +398,7 @@ def build_plugin_ref_from_object(target: Any, text: str | None = None, hashing: 
     ):
         reference = text or _build_dataset_hash_reference(target, hashing) or f"{OBJECT_PREFIX}:{name}"
         return PluginRef(
-            ObjectReference.from_object(reference, target),
+            PluginNameWithObject.from_object(reference, target),
             target,
             name=name,
             has_content_hash=reference.startswith((HASHED_PREFIX, SAMPLED_PREFIX)),
@@ -398,18 +407,20 @@ def build_plugin_ref_from_object(target: Any, text: str | None = None, hashing: 
     if location is not None:
         folder, dotted = location
         reference = text or f"{folder.find_module_file(dotted)}:{name}"
-        return _build_ref_to_user_file(ObjectReference.from_object(reference, target), target, folder, dotted, name)
+        return _build_ref_to_user_file(
+            PluginNameWithObject.from_object(reference, target), target, folder, dotted, name
+        )
     home = _find_import_root(module)
     if module.__name__ == "__main__":
         file = os.path.abspath(str(module.__file__))
         where, dotted = find_import_root(file)
         files = _list_source_files(ModuleFolder(where), dotted, name)
-        return PluginRef(ObjectReference.from_object(text or f"{file}:{name}", target), target, files, name=name)
+        return PluginRef(PluginNameWithObject.from_object(text or f"{file}:{name}", target), target, files, name=name)
     dotted = module.__name__
     reference = f"{os.path.abspath(str(module.__file__))}:{name}" if home is not None else f"{dotted}:{name}"
     files = _list_source_files(home, dotted, name) if home is not None else _find_package_metadata(dotted, name)
     return PluginRef(
-        ObjectReference.from_object(text or reference, target), target, files, dotted, name, import_folder=home
+        PluginNameWithObject.from_object(text or reference, target), target, files, dotted, name, import_folder=home
     )
 
 
@@ -421,7 +432,9 @@ def _build_dataset_hash_reference(target: Any, hashing: Hashing) -> str:
     if hashing == "none":
         return ""
     prefix, digest = (
-        (SAMPLED_PREFIX, hash_example_sample(target)) if hashing == "sample" else (HASHED_PREFIX, hash_examples(target))
+        (SAMPLED_PREFIX, hash_subset_of_examples(target))
+        if hashing == "sample"
+        else (HASHED_PREFIX, hash_examples(target))
     )
     return digest and prefix + digest
 

@@ -11,7 +11,7 @@ FEDSIM_FOLDER = str(Path(__file__).parents[1])
 INSTALLED = tuple({sysconfig.get_paths()[key] + os.sep for key in ("stdlib", "platstdlib", "purelib", "platlib")})
 
 
-def is_installed_file(file: str) -> bool:
+def is_stdlib_or_site_packages_file(file: str) -> bool:
     """Return whether a file belongs to Python or to an installed package, not to a user's own folder."""
     return file.startswith(INSTALLED) or "/site-packages/" in file or "/dist-packages/" in file
 
@@ -24,7 +24,7 @@ def is_library_file(file: str) -> bool:
         file.startswith("<")
         or file.endswith(".pyx")  # Cython tracebacks name paths that do not exist here
         or path.startswith(FEDSIM_FOLDER + os.sep)
-        or is_installed_file(path)
+        or is_stdlib_or_site_packages_file(path)
         or _is_in_strategies_or_clients_folder(file)
     )
 

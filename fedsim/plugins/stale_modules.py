@@ -20,7 +20,7 @@ _first_sources: WeakKeyDictionary[ModuleType, tuple[Any, bytes]] = WeakKeyDictio
 """Each module's source when it was first checked, with its spec, which is replaced on a reload."""
 
 
-def find_edited_files(files: Collection[str]) -> list[str]:
+def find_files_edited_since_import(files: Collection[str]) -> list[str]:
     """Return the files among `files` that were edited after this process imported them."""
     modules = [m for m in list(sys.modules.values()) if isinstance(m, ModuleType)]
     edited = (

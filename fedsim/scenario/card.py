@@ -10,7 +10,7 @@ from annotated_types import Ge, Gt, MinLen
 
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric
-from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, RoundSelector, check_metric_and_round
+from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, RoundSelector, check_claimed_metric_and_round
 
 NonEmptyText = Annotated[str, MinLen(1)]
 NOT_READ = "not read"
@@ -126,5 +126,5 @@ class Card:
         for index, result in enumerate(self.published):
             if result.metric == ROUNDS_TO_TARGET and self.target is None:
                 yield f"published.{index}.metric", MISSING_TARGET_MESSAGE
-            for key, message in check_metric_and_round(result.metric, result.at):
+            for key, message in check_claimed_metric_and_round(result.metric, result.at):
                 yield f"published.{index}.{key}", message

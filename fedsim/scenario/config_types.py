@@ -27,7 +27,7 @@ from fedsim.plugins.extension_point import ExtensionPoint
 
 
 @dataclass(frozen=True)
-class AllowedValues:
+class ValuesAllowedForKey:
     """The kinds of values that a scenario key accepts: config mappings, lists of them, plain values or plugins.
 
     A tag is the value of a key such as `kind` or `name`, which selects one of several config classes.
@@ -106,7 +106,7 @@ class DefaultConfigClassMarker:
 
 
 @dataclass(frozen=True)
-class ConfigKey:
+class ConfigKeySpec:
     """The type and default value of one scenario option. The option is `required` if it has no default."""
 
     annotation: Any
@@ -119,14 +119,14 @@ class ConfigKey:
 
 
 @cache_per_class
-def get_config_keys(cls: type) -> dict[str, ConfigKey]:
+def get_config_keys(cls: type) -> dict[str, ConfigKeySpec]:
     """Return the type and default value of each option of a config class, in the order of their definition."""
     hints = get_type_hints(cls, include_extras=True)
     keys = {}
     for f in fields(cls):
         if f.init and not f.metadata.get("internal"):
             factory = None if f.default_factory is MISSING else f.default_factory
-            keys[f.name] = ConfigKey(
+            keys[f.name] = ConfigKeySpec(
                 _mark_default_config_class(hints[f.name], factory() if factory else f.default), f.default, factory
             )
     return keys
@@ -137,16 +137,20 @@ def _mark_default_config_class(annotation: Any, default: Any) -> Any:
 
     This matters only for keys that allow several config classes, such as `engine`.
     """
-    tag = getattr(default, get_allowed_values(annotation).tag_key or "", None) if is_dataclass(default) else None
+    tag = (
+        getattr(default, get_values_allowed_by_annotation(annotation).tag_key or "", None)
+        if is_dataclass(default)
+        else None
+    )
     return Annotated[annotation, DefaultConfigClassMarker(tag)] if isinstance(tag, str) else annotation
 
 
 @lru_cache(maxsize=1024)
-def get_allowed_values(annotation: Any) -> AllowedValues:
+def get_values_allowed_by_annotation(annotation: Any) -> ValuesAllowedForKey:
     """Analyze a type annotation and return the kinds of values that a scenario key of this type accepts.
 
     >>> from fedsim.optimizers.server import ServerOptimizer
-    >>> allowed = get_allowed_values(ServerOptimizer | None)
+    >>> allowed = get_values_allowed_by_annotation(ServerOptimizer | None)
     >>> sorted(allowed.config_classes), allowed.leaf_type
     (['adabelief', 'adagrad', 'adam', 'amplify', 'fedhyper', 'lamb', 'momentum', 'yogi'], <class 'NoneType'>)
     """
@@ -158,39 +162,39 @@ def get_allowed_values(annotation: Any) -> AllowedValues:
         if tagged is not None:
             one_of = tagged if isinstance(tagged, OneOf) else OneOf(tagged.key, dict)
             expander = one_of.expand_shorthand or partial(_expand_shorthand_to_mapping, tagged.key)
-            return AllowedValues(
+            return ValuesAllowedForKey(
                 tagged.key,
                 tagged.get_config_classes(inner),
                 extension_point=_get_plugin_extension_point(one_of),
                 name_expander=expander,
                 default_tag=default_tag,
             )
-        allowed = get_allowed_values(inner)
+        allowed = get_values_allowed_by_annotation(inner)
         if not allowed.allows_config:
-            return AllowedValues(leaf_type=annotation)
+            return ValuesAllowedForKey(leaf_type=annotation)
         return replace(allowed, length_constraints=(*allowed.length_constraints, *marks), default_tag=default_tag)
     if origin in (Union, UnionType):
-        return reduce(_merge_allowed_values, (get_allowed_values(arm) for arm in get_args(annotation)))
+        return reduce(_merge_allowed_values, (get_values_allowed_by_annotation(arm) for arm in get_args(annotation)))
     if origin in (list, tuple):
         parts = get_args(annotation)
-        if (origin is list or (len(parts) == 2 and parts[1] is Ellipsis)) and get_allowed_values(
+        if (origin is list or (len(parts) == 2 and parts[1] is Ellipsis)) and get_values_allowed_by_annotation(
             parts[0]
         ).allows_config:
-            return AllowedValues(item_type=parts[0], sequence_type=origin)
-        return AllowedValues(leaf_type=annotation)
+            return ValuesAllowedForKey(item_type=parts[0], sequence_type=origin)
+        return ValuesAllowedForKey(leaf_type=annotation)
     if isinstance(annotation, type) and is_dataclass(annotation):
-        return AllowedValues(None, {"": annotation})
-    return AllowedValues(leaf_type=annotation)
+        return ValuesAllowedForKey(None, {"": annotation})
+    return ValuesAllowedForKey(leaf_type=annotation)
 
 
 def _expand_shorthand_to_mapping(key: str, name: str) -> Mapping[str, Any]:
     return {key: name}
 
 
-def _merge_allowed_values(a: AllowedValues, b: AllowedValues) -> AllowedValues:
+def _merge_allowed_values(a: ValuesAllowedForKey, b: ValuesAllowedForKey) -> ValuesAllowedForKey:
     assert not (a.config_classes and b.config_classes), "a union of mappings needs one Tagged marker around it"
     leaves = [part.leaf_type for part in (a, b) if part.leaf_type is not None]
-    return AllowedValues(
+    return ValuesAllowedForKey(
         a.tag_key or b.tag_key,
         a.config_classes or b.config_classes,
         a.item_type if a.item_type is not None else b.item_type,
@@ -204,7 +208,7 @@ def _merge_allowed_values(a: AllowedValues, b: AllowedValues) -> AllowedValues:
 
 def get_option_type(annotation: Any, mapping: Mapping[str, Any], name: str, folder: str) -> Any:
     """Return the type annotation of one option in a scenario section, or None if the option is unknown."""
-    cls = get_allowed_values(annotation).choose_config_class(mapping, folder)
+    cls = get_values_allowed_by_annotation(annotation).choose_config_class(mapping, folder)
     key = get_config_keys(cls).get(name) if cls is not None else None
     return key.annotation if key else None
 
@@ -218,7 +222,9 @@ def map_option_names_to_dotted_keys(root: type) -> dict[str, str]:
     ('client.lr', 'strategy.cutoff')
     """
     paths: dict[str, str] = {}
-    sections = {section: get_allowed_values(key.annotation) for section, key in get_config_keys(root).items()}
+    sections = {
+        section: get_values_allowed_by_annotation(key.annotation) for section, key in get_config_keys(root).items()
+    }
     # Untagged sections come first, because their keys exist whatever else is selected.
     for section, allowed in sorted(sections.items(), key=lambda item: item[1].tag_key is not None):
         for cls in (allowed.config_classes or {}).values():
@@ -251,7 +257,7 @@ def list_config_classes(root: type) -> frozenset[type]:
 
 
 def _list_allowed_config_classes(annotation: Any) -> list[type]:
-    allowed = get_allowed_values(annotation)
+    allowed = get_values_allowed_by_annotation(annotation)
     return [
         *(allowed.config_classes or {}).values(),
         *(_list_allowed_config_classes(allowed.item_type) if allowed.item_type is not None else []),

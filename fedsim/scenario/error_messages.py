@@ -112,7 +112,7 @@ def _describe_numeric_bounds(constraints: Sequence[Any]) -> str:
     return " and".join(f" {bound}" for bound in lower[:1] + upper[:1])
 
 
-def get_length_limits(constraints: Sequence[Any]) -> tuple[int, int]:
+def get_annotation_length_limits(constraints: Sequence[Any]) -> tuple[int, int]:
     """Return the minimum and maximum length of a list or string, from the constraints in its type annotation.
 
     A maximum of 0 means no limit.
@@ -124,7 +124,7 @@ def get_length_limits(constraints: Sequence[Any]) -> tuple[int, int]:
 
 
 def _describe_length_limits(constraints: Sequence[Any], unit: str) -> str:
-    shortest, longest = get_length_limits(constraints)
+    shortest, longest = get_annotation_length_limits(constraints)
     if longest:
         return f" of {shortest} to {longest} {unit}s"
     return f" of at least {shortest} {unit}{'s' if shortest > 1 else ''}" if shortest else ""

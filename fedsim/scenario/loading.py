@@ -18,12 +18,12 @@ from fedsim.plugins.reference import (
     OBJECT_PREFIX,
     SAMPLED_PREFIX,
     Hashing,
-    ObjectReference,
-    PythonObject,
+    PluginNameWithObject,
+    PythonObjectInScenario,
     build_plugin_ref_from_object,
 )
 from fedsim.scenario.checks import compare_entries, search_space
-from fedsim.scenario.checks.consistency import check_across_sections
+from fedsim.scenario.checks.consistency import check_sections_are_compatible
 from fedsim.scenario.config_types import get_config_keys, map_option_names_to_dotted_keys
 from fedsim.scenario.error_messages import did_you_mean, escape_control_characters, format_value
 from fedsim.scenario.raw_scenario import (
@@ -31,14 +31,14 @@ from fedsim.scenario.raw_scenario import (
     RawScenario,
     apply_overrides,
     build_error_at_location,
-    get_input_folder,
+    get_folder_for_relative_paths,
     get_original_yaml_with_overrides,
     read_scenario,
     read_scenario_from_mapping,
 )
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario, ScenarioOrigin, Variant
 from fedsim.scenario.sections import MultiprocessEngine, RayEngine, get_requested_device
-from fedsim.scenario.validation import INVALID, ValidationContext, validate_keys
+from fedsim.scenario.validation import INVALID, ValidationContext, validate_section_keys
 from fedsim.scenario.yaml_tree import (
     ListNode,
     MappingEntry,
@@ -46,7 +46,7 @@ from fedsim.scenario.yaml_tree import (
     Node,
     ScalarNode,
     SourceLocation,
-    expand_all_shorthands,
+    expand_scenario_shorthands,
     find_yaml_node_at_path,
     find_yaml_node_or_ancestor,
     plugin_object_to_yaml_mapping,
@@ -272,12 +272,14 @@ def _validate_scenario(raw: RawScenario) -> Scenario:
     if raw.tree is None:
         raise ScenarioError(_sort_errors_by_location(raw.problems, raw.file))
     report = ValidationContext(
-        list(raw.problems), map_option_names_to_dotted_keys(Scenario), get_input_folder(raw.tree, raw.folder)
+        list(raw.problems),
+        map_option_names_to_dotted_keys(Scenario),
+        get_folder_for_relative_paths(raw.tree, raw.folder),
     )
     full_tree = raw.tree
     # These sections override the others, so shorthands such as `strategy: fedavg` must be expanded first.
     if {"compare", "sweep"} & full_tree.entries.keys():
-        full_tree = expand_all_shorthands(full_tree, Scenario, report.folder)
+        full_tree = expand_scenario_shorthands(full_tree, Scenario, report.folder)
     known = get_config_keys(Scenario)
     root_location = full_tree.location if full_tree.location.file else SourceLocation(raw.file)
     tree: MappingNode = full_tree
@@ -285,14 +287,14 @@ def _validate_scenario(raw: RawScenario) -> Scenario:
     if "compare" in full_tree.entries:
         tree, raw_variants, report.compare_indices = compare_entries.extract_compare_variants(full_tree, known, report)
     tree, search = search_space.extract_hyperparameter_search(tree, report) if "sweep" in tree.entries else (tree, None)
-    values, _ = validate_keys(tree, known, (), root_location, report, complete=raw.complete)
+    values, _ = validate_section_keys(tree, known, (), root_location, report, complete=raw.complete)
     valid = {key: value for key, value in values.items() if value is not INVALID}
     if raw.complete:
         for name, spec in known.items():
             if name not in values and not spec.required:
                 valid[name] = spec.factory() if spec.factory else spec.default
     valid["folder"] = os.path.normpath(report.folder)
-    for path, message in check_across_sections(valid):
+    for path, message in check_sections_are_compatible(valid):
         if not is_loading_saved_scenario():
             report.add_problem(find_yaml_node_or_ancestor(tree, path).location, path, message)
     for path, message in _find_sweep_problems(valid.get("sweep") or {}, search):
@@ -311,7 +313,7 @@ def _validate_scenario(raw: RawScenario) -> Scenario:
         _check_hyperparameter_bounds(raw, tree, search)
         valid["sweep"] = None  # Its lists are now part of the search space.
     if report.expanded_shorthand:
-        full_tree = expand_all_shorthands(full_tree, Scenario, report.folder)
+        full_tree = expand_scenario_shorthands(full_tree, Scenario, report.folder)
     origin = ScenarioOrigin(
         file=raw.file, folder=raw.folder, tree=full_tree, variants=tuple(built_variants), search=search
     )
@@ -337,7 +339,7 @@ def _build_compare_scenarios(
             )
         except ScenarioError as error:
             problems.update(
-                dict.fromkeys(replace(p, key=variant.to_key_under_compare_entry(p.key)) for p in error.problems)
+                dict.fromkeys(replace(p, key=variant.prefix_key_with_entry_path(p.key)) for p in error.problems)
             )
         else:
             built.append(
@@ -485,7 +487,7 @@ def _replace_references_with_python_objects(node: Node, path: tuple[str, ...]) -
             hashing: Hashing = "sample" if node.value.startswith(SAMPLED_PREFIX) else "all"
             # The reference must match, or this is a different object.
             if value is not None and str(build_plugin_ref_from_object(value, None, hashing).text) == node.value:
-                return ScalarNode(ObjectReference.from_object(node.value, value), node.location)
+                return ScalarNode(PluginNameWithObject.from_object(node.value, value), node.location)
     return node
 
 
@@ -503,6 +505,8 @@ def _get_nested_value_at_key_path(value: Any, path: Sequence[str], location: Sou
     if isinstance(value, list | tuple) and name.isdecimal() and int(name) < len(value):
         return _get_nested_value_at_key_path(value[int(name)], path[1:], location)
     if len(path) == 1:
-        tag = plugin_object_to_yaml_mapping(PythonObject(value), location, name).entries[name].node
-        return tag.value.target if isinstance(tag, ScalarNode) and isinstance(tag.value, PythonObject) else None
+        tag = plugin_object_to_yaml_mapping(PythonObjectInScenario(value), location, name).entries[name].node
+        return (
+            tag.value.target if isinstance(tag, ScalarNode) and isinstance(tag.value, PythonObjectInScenario) else None
+        )
     return _get_nested_value_at_key_path(getattr(value, name), path[1:], location) if hasattr(value, name) else None

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from fedsim.plugins.reference import PythonObject
-from fedsim.scenario.config_types import get_allowed_values, get_config_keys, get_option_type
+from fedsim.plugins.reference import PythonObjectInScenario
+from fedsim.scenario.config_types import get_config_keys, get_option_type, get_values_allowed_by_annotation
 from fedsim.scenario.error_messages import format_value
 from fedsim.scenario.validation import ValidationContext
 from fedsim.scenario.yaml_tree import (
@@ -43,9 +43,9 @@ def merge_yaml_trees(
         and all(k.isdecimal() for k in override.entries)
     ):
         return _override_list_items_by_index(base, override, annotation, report, path)
-    allowed = get_allowed_values(annotation)
+    allowed = get_values_allowed_by_annotation(annotation)
     base = expand_shorthand_to_mapping(base, allowed)
-    if not (isinstance(override, ScalarNode) and isinstance(override.value, PythonObject)):
+    if not (isinstance(override, ScalarNode) and isinstance(override.value, PythonObjectInScenario)):
         override = expand_shorthand_to_mapping(override, allowed)
     if not isinstance(base, MappingNode) or not isinstance(override, MappingNode):
         return override
@@ -73,7 +73,7 @@ def merge_yaml_trees(
 
 
 def _override_changes_config_class(base: MappingNode, override: MappingNode, annotation: Any) -> bool:
-    allowed = get_allowed_values(annotation)
+    allowed = get_values_allowed_by_annotation(annotation)
     if allowed.tag_key is None or allowed.tag_key not in override.entries:
         return False
     before = (
@@ -91,7 +91,7 @@ def _keep_options_valid_for_new_kind(
 
     For example, `engine.nodes` is kept when the engine changes from `serial` to `ray`.
     """
-    allowed = get_allowed_values(annotation)
+    allowed = get_values_allowed_by_annotation(annotation)
     old, new = (
         allowed.choose_config_class(
             {key: yaml_node_to_python_value(e.node) for key, e in keys.entries.items() if key == allowed.tag_key},
@@ -113,7 +113,7 @@ def _keep_options_valid_for_new_kind(
 def _override_list_items_by_index(
     base: ListNode, override: MappingNode, annotation: Any, report: ValidationContext, path: tuple[str, ...]
 ) -> ListNode:
-    inner = get_allowed_values(annotation).item_type
+    inner = get_values_allowed_by_annotation(annotation).item_type
     items = list(base.items)
     for name, entry in override.entries.items():
         if int(name) < len(items):
@@ -161,7 +161,7 @@ def find_keys_selecting_config_class(dotted: str, node: Node, get_type: Callable
     dotted key.
     """
     annotation = get_type(dotted)
-    allowed = get_allowed_values(annotation)
+    allowed = get_values_allowed_by_annotation(annotation)
     expanded = expand_shorthand_to_mapping(node, allowed)
     if isinstance(expanded, MappingNode) and allowed.tag_key in expanded.entries:
         yield dotted

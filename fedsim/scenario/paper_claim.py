@@ -84,7 +84,7 @@ class Claim:
                 self.comparison_kind,
                 f"{self.of} is compared with itself; name another `compare:` entry, or give a number",
             )
-        yield from check_metric_and_round(self.metric, self.at)
+        yield from check_claimed_metric_and_round(self.metric, self.at)
 
     def __str__(self) -> str:
         """Return a paper's claim as a short formula that compares a metric with its baseline.
@@ -100,7 +100,7 @@ class Claim:
         return f"{describe_metric_and_round(self.metric, self.at)} of {self.of} {self.comparison_kind} {scaled}{margin}"
 
 
-def check_metric_and_round(metric: str, at: RoundSelector) -> Iterator[tuple[str, str]]:
+def check_claimed_metric_and_round(metric: str, at: RoundSelector) -> Iterator[tuple[str, str]]:
     """Yield (key, error message) if a paper's claim or result uses an unknown metric or an inapplicable round."""
     if metric == ROUNDS_TO_TARGET:
         if at is not None:

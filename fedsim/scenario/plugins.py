@@ -66,7 +66,7 @@ def list_python_objects(scenario: Scenario) -> list[tuple[str, Any]]:
     ]
 
 
-def fingerprint_plugins_without_source(scenario: Scenario) -> ObjectFingerprints:
+def fingerprint_in_memory_plugins(scenario: Scenario) -> ObjectFingerprints:
     """Return the identity and a content hash of each plugin object that has no source file, to detect changes to it.
 
     An example is a class defined in a notebook. Plugins that only log metrics are left out, because they do not affect
@@ -85,7 +85,7 @@ def record_in_memory_plugins(run: str, scenario: Scenario) -> None:
 
     fedsim later reuses the run's results only if these objects are unchanged.
     """
-    _objects_by_run[run] = fingerprint_plugins_without_source(scenario)
+    _objects_by_run[run] = fingerprint_in_memory_plugins(scenario)
 
 
 def run_used_same_plugin_objects(run: object, scenario: Scenario) -> bool:
@@ -94,7 +94,7 @@ def run_used_same_plugin_objects(run: object, scenario: Scenario) -> bool:
     An example of such an object is a model class defined in a notebook. Objects can be compared only within one Python
     process, so the result is False if the scenario has such objects and another process started the run.
     """
-    current = fingerprint_plugins_without_source(scenario)
+    current = fingerprint_in_memory_plugins(scenario)
     return not current or (
         current == _objects_by_run.get(str(run)) and all(content_hash for _, _, content_hash in current)
     )
@@ -144,7 +144,7 @@ def format_plugin_location(strategy: object) -> str:
     )
 
 
-def explain_plugin_or_memory_error(scenario: Scenario, error: Exception) -> Exception:
+def explain_plugin_or_out_of_memory_error(scenario: Scenario, error: Exception) -> Exception:
     """Convert an exception to a clearer one if it is an out-of-memory error or was raised in a plugin's code."""
     if is_allocation_error(error):
         too_large = CapacityError(describe_allocation_error())

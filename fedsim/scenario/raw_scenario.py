@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import Any, Literal, get_origin
 
 from fedsim.core import Problem, ScenarioError
-from fedsim.core.config.annotations import get_item_type
+from fedsim.core.config.annotations import get_container_item_type
 from fedsim.core.config.input_files import get_input_path_marker, resolve_path
 from fedsim.core.config.serialization import get_config_options
 from fedsim.plugins.extension_point import REFERENCE_FIELD, ExtensionPoint, PluginConfig
-from fedsim.plugins.reference import ObjectReference, PythonObject
+from fedsim.plugins.reference import PluginNameWithObject, PythonObjectInScenario
 from fedsim.scenario import yaml_reader as document
 from fedsim.scenario.checks.compare_entries import remove_scenario_sections
-from fedsim.scenario.config_types import get_allowed_values, get_config_keys, list_config_classes
+from fedsim.scenario.config_types import get_config_keys, get_values_allowed_by_annotation, list_config_classes
 from fedsim.scenario.error_messages import escape_control_characters, format_value
 from fedsim.scenario.override_merging import (
     build_tree_from_dotted_keys,
@@ -42,10 +42,10 @@ from fedsim.scenario.yaml_tree import (
     ScalarNode,
     SourceKind,
     SourceLocation,
-    UnreadableValue,
-    expand_all_shorthands,
+    UnparsableYamlValue,
+    expand_scenario_shorthands,
     find_yaml_node_at_path,
-    is_unreadable_value,
+    is_unparsable_yaml_value,
     normalize_nested_key_spellings,
     to_builtin_types,
     yaml_node_to_python_value,
@@ -89,7 +89,9 @@ def read_scenario(path: str | os.PathLike[str], overrides: Overrides) -> RawScen
 def read_scenario_from_mapping(mapping: Mapping[str, Any], overrides: Overrides, folder: str | None) -> RawScenario:
     """Parse a scenario given as a Python mapping, merge it with the base file it extends, and apply the overrides."""
     report = ValidationContext()
-    parsed = document.Document(_python_value_to_yaml_node(mapping, (), report, Scenario), tuple(report.problems))
+    parsed = document.ParsedYamlDocument(
+        _python_value_to_yaml_node(mapping, (), report, Scenario), tuple(report.problems)
+    )
     raw = _require_top_level_mapping(
         parsed, DICT_FILE_NAME, os.path.abspath(folder if folder is not None else os.getcwd())
     )
@@ -101,12 +103,14 @@ def get_original_yaml_with_overrides(origin: ScenarioOrigin, overrides: Override
     return _parse_and_apply_overrides(RawScenario(origin.file, origin.folder, origin.tree), overrides)
 
 
-def _read_yaml_file(file: str, source: SourceKind) -> document.Document:
+def _read_yaml_file(file: str, source: SourceKind) -> document.ParsedYamlDocument:
     try:
         with open(file, "rb") as stream:  # Read one byte more than the limit, to detect a file that is too large.
-            return document.parse_document(stream.read(document.MAX_BYTES + 1), file, source)
+            return document.parse_yaml_document(stream.read(document.MAX_BYTES + 1), file, source)
     except (OSError, ValueError) as error:
-        return document.Document(None, (Problem(file, 1, 1, "", _describe_read_error(file, error)),), complete=False)
+        return document.ParsedYamlDocument(
+            None, (Problem(file, 1, 1, "", _describe_read_error(file, error)),), complete=False
+        )
 
 
 def _describe_read_error(file: str, error: Exception) -> str:
@@ -124,7 +128,7 @@ def _describe_read_error(file: str, error: Exception) -> str:
     return f"cannot be read: {getattr(error, 'strerror', None) or error}"
 
 
-def _require_top_level_mapping(parsed: document.Document, file: str, folder: str) -> RawScenario:
+def _require_top_level_mapping(parsed: document.ParsedYamlDocument, file: str, folder: str) -> RawScenario:
     problems = list(parsed.problems)
     root = parsed.root
     if root is None or (isinstance(root, ScalarNode) and root.value is None):
@@ -175,7 +179,10 @@ def _merge_with_base_scenario(raw: RawScenario) -> RawScenario:
         return replace(raw, tree=tree, problems=(*raw.problems, *base.problems), complete=False)
     if "extends" in base.tree.entries:
         return reject(f"{file} extends another file; only one level is allowed")
-    own_folder, base_folder = get_input_folder(raw.tree, raw.folder), get_input_folder(base.tree, folder)
+    own_folder, base_folder = (
+        get_folder_for_relative_paths(raw.tree, raw.folder),
+        get_folder_for_relative_paths(base.tree, folder),
+    )
     base_tree = base.tree if own_folder == base_folder else _resolve_relative_input_paths(base.tree, base_folder)
     report = ValidationContext([*raw.problems, *base.problems], folder=own_folder)
     merged = merge_yaml_trees(remove_scenario_sections(base_tree, "folder"), tree, Scenario, report)
@@ -185,7 +192,7 @@ def _merge_with_base_scenario(raw: RawScenario) -> RawScenario:
 
 def _resolve_relative_input_paths(tree: MappingNode, folder: str) -> MappingNode:
     """Resolve the relative input paths in a scenario's base file (`extends:`) against `folder`, and return a copy."""
-    tree = expand_all_shorthands(tree, Scenario, folder)
+    tree = expand_scenario_shorthands(tree, Scenario, folder)
 
     def resolve(node: Node, annotation: Any, overridden: Node | None = None, *, in_study: bool = False) -> Node:
         """Resolve the input paths in one node. Inside `compare:` or `sweep:` (`in_study`), keys can be dotted."""
@@ -202,23 +209,25 @@ def _resolve_relative_input_paths(tree: MappingNode, folder: str) -> MappingNode
                     )
                 else:
                     base_value = base_entries[name].node if name in base_entries else None
-                    value = resolve(entry.node, kind or get_item_type(annotation, name), base_value, in_study=in_study)
+                    value = resolve(
+                        entry.node, kind or get_container_item_type(annotation, name), base_value, in_study=in_study
+                    )
                 entries[name] = MappingEntry(entry.key_location, value)
             return MappingNode(entries, node.location)
         if isinstance(node, ListNode):
-            kinds = (get_item_type(annotation, str(number)) for number in range(len(node.items)))
+            kinds = (get_container_item_type(annotation, str(number)) for number in range(len(node.items)))
             # A list where the type allows none holds the values of a sweep.
             items = (
                 resolve(item, annotation if kind is Any else kind, overridden, in_study=in_study)
                 for item, kind in zip(node.items, kinds, strict=True)
             )
             return ListNode(tuple(items), node.location)
-        if not isinstance(node.value, str) or is_unreadable_value(node):
+        if not isinstance(node.value, str) or is_unparsable_yaml_value(node):
             return node
         if (
             annotation == REFERENCE_FIELD
             or get_origin(annotation) is Literal
-            or get_allowed_values(annotation).extension_point is not None
+            or get_values_allowed_by_annotation(annotation).extension_point is not None
         ):
             file, colon, name = node.value.partition(".py:")
             return ScalarNode(f"{resolve_path(f'{file}.py', folder)}:{name}", node.location) if colon else node
@@ -239,7 +248,7 @@ def _resolve_relative_input_paths(tree: MappingNode, folder: str) -> MappingNode
     return MappingNode(sections, tree.location)
 
 
-def get_input_folder(tree: MappingNode, folder: str) -> str:
+def get_folder_for_relative_paths(tree: MappingNode, folder: str) -> str:
     """Return the folder for a scenario's relative paths: its `folder` key if given, else the folder of its file."""
     given = tree.entries.get("folder")
     value = yaml_node_to_python_value(given.node) if given is not None else None
@@ -251,7 +260,7 @@ def _get_type_at_dotted_key(tree: Node, folder: str, dotted: str) -> Any:
     annotation: Any = Scenario
     for depth, name in enumerate(names := dotted.split(".")):
         parent = find_yaml_node_at_path(tree, names[:depth])
-        inner = get_allowed_values(annotation).item_type if name.isdecimal() else None
+        inner = get_values_allowed_by_annotation(annotation).item_type if name.isdecimal() else None
         annotation = inner or _find_option_type(annotation, parent or MappingNode({}, tree.location), name, folder)
     return annotation
 
@@ -273,11 +282,11 @@ def _list_possible_option_types(annotation: Any, keys: MappingNode, name: str, f
     class lacks the option, the types come from all config classes that the section allows.
     """
     tags = {key: entry.node.value for key, entry in keys.entries.items() if isinstance(entry.node, ScalarNode)}
-    chosen = get_allowed_values(annotation).choose_config_class(tags, folder)
+    chosen = get_values_allowed_by_annotation(annotation).choose_config_class(tags, folder)
     members = (
         [chosen]
         if chosen and name in get_config_keys(chosen)
-        else [*(get_allowed_values(annotation).config_classes or {}).values()]
+        else [*(get_values_allowed_by_annotation(annotation).config_classes or {}).values()]
     )
     return [get_config_keys(cls)[name].annotation for cls in members if name in get_config_keys(cls)]
 
@@ -312,7 +321,7 @@ def _parse_and_apply_overrides(raw: RawScenario, overrides: Overrides) -> RawSce
                 )
             )
             continue
-        parsed = document.parse_document(text.encode("utf-8", "replace"), "--set", "--set")
+        parsed = document.parse_yaml_document(text.encode("utf-8", "replace"), "--set", "--set")
         if parsed.problems:
             problems.extend(build_error_at_location(location, dotted.strip(), p.message) for p in parsed.problems)
             continue
@@ -327,7 +336,7 @@ def _normalize_key_spellings(raw: RawScenario) -> RawScenario:
     """Replace alternative key spellings, such as `normalize`, in a merged scenario with the standard ones."""
     if raw.tree is None:
         return raw
-    tree = normalize_nested_key_spellings(raw.tree, Scenario, get_input_folder(raw.tree, raw.folder))
+    tree = normalize_nested_key_spellings(raw.tree, Scenario, get_folder_for_relative_paths(raw.tree, raw.folder))
     assert isinstance(tree, MappingNode)
     return replace(raw, tree=tree)
 
@@ -339,9 +348,13 @@ def _keep_options_of_replaced_section(raw: RawScenario, key: str, node: Node) ->
     defines which options are kept.
     """
     known = get_config_keys(Scenario).get(key)
-    allowed = get_allowed_values(known.annotation if known else None)
+    allowed = get_values_allowed_by_annotation(known.annotation if known else None)
     existing = raw.tree.entries.get(key) if raw.tree is not None else None
-    if allowed.extension_point is None or not isinstance(node, ScalarNode) or not isinstance(node.value, PythonObject):
+    if (
+        allowed.extension_point is None
+        or not isinstance(node, ScalarNode)
+        or not isinstance(node.value, PythonObjectInScenario)
+    ):
         return node
     retained_keys = allowed.extension_point.get_kept_keys(node.value.target)
     if existing is None or not isinstance(existing.node, MappingNode) or not retained_keys:
@@ -353,7 +366,9 @@ def _keep_options_of_replaced_section(raw: RawScenario, key: str, node: Node) ->
 def _get_key_type_and_extension_point(raw: RawScenario, dotted: str) -> tuple[Any, ExtensionPoint | None]:
     """Return the type annotation of a dotted scenario key, and the kind of plugin that the key names, if any."""
     tree, (parent, _, last) = raw.tree or MappingNode({}, SourceLocation(raw.file)), dotted.rpartition(".")
-    parent_values = get_allowed_values(_get_type_at_dotted_key(tree, raw.folder, parent) if parent else Scenario)
+    parent_values = get_values_allowed_by_annotation(
+        _get_type_at_dotted_key(tree, raw.folder, parent) if parent else Scenario
+    )
     return _get_type_at_dotted_key(
         tree, raw.folder, dotted
     ), parent_values.extension_point if parent_values.tag_key == last else None
@@ -398,7 +413,7 @@ def apply_overrides(raw: RawScenario, values: Sequence[tuple[str, Node]]) -> Raw
     """
     if raw.tree is None:
         return raw
-    report = ValidationContext(list(raw.problems), folder=get_input_folder(raw.tree, raw.folder))
+    report = ValidationContext(list(raw.problems), folder=get_folder_for_relative_paths(raw.tree, raw.folder))
     merged: Node = raw.tree
     for part in group_overrides_by_key_depth(values):
         for dotted, node in part:
@@ -427,7 +442,7 @@ def parse_yaml_text(text: str) -> Any:
     >>> parse_yaml_text("{lr: 0.1, hidden: [32]}")
     {'lr': 0.1, 'hidden': [32]}
     """
-    root = document.parse_document(text.encode(), "", "--set").root
+    root = document.parse_yaml_document(text.encode(), "", "--set").root
     return None if root is None else yaml_node_to_python_value(root)
 
 
@@ -473,10 +488,10 @@ def _python_value_to_yaml_node(
     location = SourceLocation(DICT_FILE_NAME)
     if type(value) in SCALAR_TYPES:
         return ScalarNode(value, location)
-    allowed = get_allowed_values(annotation)
+    allowed = get_values_allowed_by_annotation(annotation)
     extension_point = extension_point or allowed.extension_point
-    if isinstance(value, ObjectReference):
-        return ScalarNode(PythonObject(value.target), location)
+    if isinstance(value, PluginNameWithObject):
+        return ScalarNode(PythonObjectInScenario(value.target), location)
     has_tag = isinstance(value, Mapping) and allowed.tag_key in value
     if (
         extension_point is not None
@@ -484,7 +499,7 @@ def _python_value_to_yaml_node(
         and not has_tag
         and extension_point.accepts_value(value)
     ):
-        return ScalarNode(PythonObject(value), location)
+        return ScalarNode(PythonObjectInScenario(value), location)
     value = to_builtin_types(value)
     if isinstance(value, str | int | float | None):
         return ScalarNode(value, location)
@@ -511,5 +526,5 @@ def _python_value_to_yaml_node(
         items = (_python_value_to_yaml_node(v, (*path, str(k)), report, allowed.item_type) for k, v in enumerate(value))
         return ListNode(tuple(items), location)
     else:
-        return ScalarNode(PythonObject(value), location)
-    return ScalarNode(UnreadableValue(), location)
+        return ScalarNode(PythonObjectInScenario(value), location)
+    return ScalarNode(UnparsableYamlValue(), location)

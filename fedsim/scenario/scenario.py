@@ -15,7 +15,7 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.personal import AnyPersonalMethod, PersonalMethod
 from fedsim.data import plugin as data_plugin
-from fedsim.data.reading.validation_set import use_validation_set
+from fedsim.data.reading.validation_set import replace_test_set_with_validation_set
 from fedsim.data.table import Table
 from fedsim.metrics import MetricsConfig
 from fedsim.models import plugin as model_plugin
@@ -209,7 +209,11 @@ class Scenario:
             loaded = self.data.load(self.seed, self.folder, self.loss_target_kind)
         else:
             loaded = self.data.load(self.seed, self.folder)
-        return loaded if self.validation is None else use_validation_set(loaded, self.validation, self.seed)
+        return (
+            loaded
+            if self.validation is None
+            else replace_test_set_with_validation_set(loaded, self.validation, self.seed)
+        )
 
     @property
     def rescales_stored_updates(self) -> bool:

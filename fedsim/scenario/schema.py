@@ -16,16 +16,16 @@ from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
 from fedsim.scenario.checks.compare_entries import FIXED_IN_VARIANTS, MAX_NAME_LENGTH
 from fedsim.scenario.checks.search_space import SearchOptions, SearchRange
 from fedsim.scenario.config_types import (
-    AllowedValues,
-    ConfigKey,
-    get_allowed_values,
+    ConfigKeySpec,
+    ValuesAllowedForKey,
     get_config_keys,
     get_docstring_summary_line,
+    get_values_allowed_by_annotation,
     read_field_docstrings,
 )
-from fedsim.scenario.error_messages import get_length_limits
+from fedsim.scenario.error_messages import get_annotation_length_limits
 from fedsim.scenario.scenario import Scenario
-from fedsim.scenario.validation import build_validator
+from fedsim.scenario.validation import build_pydantic_validator
 
 Schema = dict[str, Any]
 PluginClasses = Sequence[type]
@@ -83,7 +83,9 @@ def _build_compare_entry_schema(sections: Mapping[str, Schema]) -> Schema:
     """
     overridable = {key: value for key, value in sections.items() if key not in (*FIXED_IN_VARIANTS, "name")}
     partial_sections = {key: _build_partial_section_schema(key, value) for key, value in overridable.items()}
-    strategies = (get_allowed_values(get_config_keys(Scenario)["strategy"].annotation).config_classes or {}).values()
+    strategies = (
+        get_values_allowed_by_annotation(get_config_keys(Scenario)["strategy"].annotation).config_classes or {}
+    ).values()
     options = sorted(
         {name for cls in strategies for name in (*get_config_keys(cls), *_list_alternative_key_spellings(cls))}
     )
@@ -113,7 +115,7 @@ def _build_partial_section_schema(key: str, schema: Schema) -> Schema:
 
     It describes sections that only override some keys of the main scenario.
     """
-    allowed = get_allowed_values(get_config_keys(Scenario)[key].annotation)
+    allowed = get_values_allowed_by_annotation(get_config_keys(Scenario)[key].annotation)
     if not allowed.allows_config:
         return schema
     extra_types = [] if allowed.name_expander is None else ["string"]
@@ -152,7 +154,9 @@ def _build_config_class_schema(
         schema = (
             {"const": key.default}
             if name == tag
-            else _build_scenario_key_schema(get_allowed_values(key.annotation), definitions, plugin_classes)
+            else _build_scenario_key_schema(
+                get_values_allowed_by_annotation(key.annotation), definitions, plugin_classes
+            )
         )
         properties[name] = _add_description_and_default(
             schema, texts.get(name), key, required=key.required or name == tag
@@ -175,7 +179,7 @@ def _list_alternative_key_spellings(cls: type) -> list[str]:
     return [alias for alias in ALIASES if resolve_field_name(alias, get_config_keys(cls)) != alias]
 
 
-def _add_description_and_default(schema: Schema, text: str | None, key: ConfigKey, *, required: bool) -> Schema:
+def _add_description_and_default(schema: Schema, text: str | None, key: ConfigKeySpec, *, required: bool) -> Schema:
     """Add the description and default value of a scenario key to the key's JSON Schema.
 
     A `$ref` is wrapped in `allOf`, because JSON Schema draft 7 ignores keywords next to a `$ref`.
@@ -190,7 +194,7 @@ def _add_description_and_default(schema: Schema, text: str | None, key: ConfigKe
 
 
 def _build_scenario_key_schema(
-    allowed: AllowedValues, definitions: dict[str, Schema], plugin_classes: PluginClasses = ()
+    allowed: ValuesAllowedForKey, definitions: dict[str, Schema], plugin_classes: PluginClasses = ()
 ) -> Schema:
     choices: list[Schema] = []
     if allowed.config_classes is not None:
@@ -208,12 +212,14 @@ def _build_scenario_key_schema(
     if allowed.item_type is not None:
         items: Schema = {
             "type": "array",
-            "items": _build_scenario_key_schema(get_allowed_values(allowed.item_type), definitions, plugin_classes),
+            "items": _build_scenario_key_schema(
+                get_values_allowed_by_annotation(allowed.item_type), definitions, plugin_classes
+            ),
         }
-        shortest = get_length_limits(allowed.length_constraints)[0]
+        shortest = get_annotation_length_limits(allowed.length_constraints)[0]
         choices.append({**items, "minItems": shortest} if shortest else items)
     if allowed.leaf_type is not None:
-        leaf = json.loads(_scalar_or_list_schema_to_json(build_validator(allowed.leaf_type)))
+        leaf = json.loads(_scalar_or_list_schema_to_json(build_pydantic_validator(allowed.leaf_type)))
         choices.extend(leaf["anyOf"] if set(leaf) == {"anyOf"} else [leaf])
     return choices[0] if len(choices) == 1 else {"anyOf": choices}
 
@@ -228,7 +234,7 @@ def _scalar_or_list_schema_to_json(validator: TypeAdapter[Any]) -> str:
 
 
 def _build_schema_for_omitted_kind(
-    allowed: AllowedValues, definitions: dict[str, Schema], plugin_classes: PluginClasses
+    allowed: ValuesAllowedForKey, definitions: dict[str, Schema], plugin_classes: PluginClasses
 ) -> Schema:
     """Return the JSON Schema for a section that omits its `kind` or `name`, and so uses the default config class."""
     assert allowed.config_classes is not None, "only a key with several config classes has a default class"
@@ -240,7 +246,7 @@ def _build_schema_for_omitted_kind(
     return schema | ({"required": others} if others else {})
 
 
-def _select_plugin_configs(allowed: AllowedValues, plugin_classes: PluginClasses) -> list[type]:
+def _select_plugin_configs(allowed: ValuesAllowedForKey, plugin_classes: PluginClasses) -> list[type]:
     """Return the plugin config classes that can be used for a given scenario key."""
     return [
         cls

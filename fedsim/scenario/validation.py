@@ -14,15 +14,26 @@ from pydantic.errors import PydanticUserError
 from pydantic_core import ErrorDetails
 
 from fedsim.core import Problem, ScenarioError, Strategy
-from fedsim.core.config.annotations import get_item_type, get_union_members
+from fedsim.core.config.annotations import get_container_item_type, get_union_members
 from fedsim.core.config.key_aliases import resolve_field_name
 from fedsim.core.config.stored_input import is_loading_saved_scenario
 from fedsim.plugins.errors import InvalidPluginError, PluginError, running_user_code
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
-from fedsim.plugins.reference import PythonObject
+from fedsim.plugins.reference import PythonObjectInScenario
 from fedsim.plugins.suggestions import find_closest_name
-from fedsim.scenario.config_types import AllowedValues, ConfigKey, get_allowed_values, get_config_keys
-from fedsim.scenario.error_messages import describe_type, did_you_mean, format_value, get_length_limits, join_with_or
+from fedsim.scenario.config_types import (
+    ConfigKeySpec,
+    ValuesAllowedForKey,
+    get_config_keys,
+    get_values_allowed_by_annotation,
+)
+from fedsim.scenario.error_messages import (
+    describe_type,
+    did_you_mean,
+    format_value,
+    get_annotation_length_limits,
+    join_with_or,
+)
 from fedsim.scenario.yaml_tree import (
     ListNode,
     MappingEntry,
@@ -32,7 +43,7 @@ from fedsim.scenario.yaml_tree import (
     SourceLocation,
     expand_shorthand_to_mapping,
     find_yaml_node_or_ancestor,
-    is_unreadable_value,
+    is_unparsable_yaml_value,
     yaml_node_to_python_value,
 )
 
@@ -66,7 +77,7 @@ class ValidationContext:
     expanded_shorthand: bool = False
     """Whether any shorthand, such as `strategy: fedavg` or a Python object, was expanded into a mapping."""
 
-    def to_key_path_in_user_file(self, path: KeyPath) -> KeyPath:
+    def restore_original_compare_index(self, path: KeyPath) -> KeyPath:
         """Correct the index of a `compare:` entry in the key path of a validation error, to match the user's file.
 
         Some entries are removed from the `compare:` list and validated separately, which shifts the indices of the
@@ -81,7 +92,7 @@ class ValidationContext:
 
         At most `MAX_PROBLEMS` errors are kept, and the last one says that this limit was reached.
         """
-        path = self.to_key_path_in_user_file(path)
+        path = self.restore_original_compare_index(path)
         if len(self.problems) == MAX_PROBLEMS - 1:
             message += " (further problems are not listed)"
         if len(self.problems) < MAX_PROBLEMS:
@@ -95,9 +106,9 @@ def validate_yaml_node(
 
     Missing keys are reported at `key_location`, the location of the node's own key.
     """
-    if is_unreadable_value(node):
+    if is_unparsable_yaml_value(node):
         return INVALID
-    allowed = get_allowed_values(annotation)
+    allowed = get_values_allowed_by_annotation(annotation)
     selects_class = allowed.config_classes is not None or allowed.extension_point is not None
     if (
         selects_class
@@ -116,10 +127,10 @@ def validate_yaml_node(
     if isinstance(node, ListNode) and allowed.item_type is not None:
         return _validate_list(node, allowed, path, report)
     if allowed.leaf_type is not None and not (allowed.allows_config and _is_yaml_mapping_required(node, allowed)):
-        value, errors = validate_plain_value(yaml_node_to_python_value(node), allowed.leaf_type)
+        value, errors = validate_scalar_or_list(yaml_node_to_python_value(node), allowed.leaf_type)
         for subpath, message in errors:
             inner = find_yaml_node_or_ancestor(node, subpath)
-            if not is_unreadable_value(inner):
+            if not is_unparsable_yaml_value(inner):
                 report.add_problem(
                     inner.location,
                     (*path, *subpath),
@@ -153,7 +164,7 @@ def validate_config(
     if issubclass(cls, PluginConfig):  # A plugin's config class already holds its reference.
         known = {name: key for name, key in known.items() if name != cls.key}
         node = MappingNode({name: entry for name, entry in node.entries.items() if name != cls.key}, node.location)
-    values, valid = validate_keys(node, known, path, key, report, others=others)
+    values, valid = validate_section_keys(node, known, path, key, report, others=others)
     if any(value is INVALID for value in values.values()) or any(
         spec.required and name not in values for name, spec in known.items()
     ):
@@ -178,9 +189,9 @@ def _attribute_errors_to_plugin(cls: type) -> AbstractContextManager[None]:
     return running_user_code(str(cls.plugin_ref.text)) if issubclass(cls, PluginConfig) else nullcontext()
 
 
-def validate_keys(
+def validate_section_keys(
     node: MappingNode,
-    known: Mapping[str, ConfigKey],
+    known: Mapping[str, ConfigKeySpec],
     path: KeyPath,
     key: SourceLocation,
     report: ValidationContext,
@@ -216,7 +227,7 @@ def validate_keys(
 
 
 def _suggest_for_unknown_key(
-    name: str, known: Mapping[str, ConfigKey], path: KeyPath, report: ValidationContext, others: Mapping[str, type]
+    name: str, known: Mapping[str, ConfigKeySpec], path: KeyPath, report: ValidationContext, others: Mapping[str, type]
 ) -> str:
     """Return a hint for the error message about an unknown scenario key.
 
@@ -238,14 +249,14 @@ def _suggest_for_unknown_key(
 
 def describe_expected_value(annotation: Any) -> str:
     """Describe the values that a type annotation allows, for the error message about a missing key."""
-    allowed = get_allowed_values(annotation)
+    allowed = get_values_allowed_by_annotation(annotation)
     descriptions = [describe_type(allowed.leaf_type)] if allowed.leaf_type is not None else []
     mapping_forms = [_describe_expected_yaml_mapping(allowed)] if allowed.allows_config else []
     return f"give {join_with_or([*descriptions, *mapping_forms])}"
 
 
 def _choose_config_class(
-    node: MappingNode, allowed: AllowedValues, path: KeyPath, key: SourceLocation, report: ValidationContext
+    node: MappingNode, allowed: ValuesAllowedForKey, path: KeyPath, key: SourceLocation, report: ValidationContext
 ) -> type | None:
     """Return the config class that a mapping selects by its `kind` or `name`, or report an error and return None."""
     assert allowed.config_classes is not None
@@ -258,7 +269,7 @@ def _choose_config_class(
             )
         return allowed.config_classes.get(allowed.default_tag or "")
     tag = node.entries[allowed.tag_key].node
-    if is_unreadable_value(tag):
+    if is_unparsable_yaml_value(tag):
         return None
     given = tag.value if isinstance(tag, ScalarNode) else None
     if allowed.extension_point is not None and given not in allowed.config_classes and allowed.is_plugin_name(given):
@@ -282,7 +293,7 @@ def _choose_config_class(
     return allowed.config_classes[given]
 
 
-def _suggest_builtin_algorithm_name(name: str, allowed: AllowedValues) -> str:
+def _suggest_builtin_algorithm_name(name: str, allowed: ValuesAllowedForKey) -> str:
     """Return a hint if a scenario names an algorithm that fedsim offers under a different name, or else ""."""
     hints = (
         cls.suggest_usage(name) for cls in (allowed.config_classes or {}).values() if hasattr(cls, "suggest_usage")
@@ -290,7 +301,7 @@ def _suggest_builtin_algorithm_name(name: str, allowed: AllowedValues) -> str:
     return next((f"; {hint}" for hint in hints if hint), "")
 
 
-def _correct_misspelled_kind_or_name(node: MappingNode, allowed: AllowedValues) -> MappingNode | None:
+def _correct_misspelled_kind_or_name(node: MappingNode, allowed: ValuesAllowedForKey) -> MappingNode | None:
     """Return a copy of a scenario section with a misspelled `kind` or `name` corrected, or None if none is similar."""
     tag = node.entries.get(str(allowed.tag_key))
     given = yaml_node_to_python_value(tag.node) if tag is not None else None
@@ -325,12 +336,12 @@ def _resolve_plugin_config(
         return None
 
 
-def _validate_list(node: ListNode, allowed: AllowedValues, path: KeyPath, report: ValidationContext) -> Any:
+def _validate_list(node: ListNode, allowed: ValuesAllowedForKey, path: KeyPath, report: ValidationContext) -> Any:
     values = [
         validate_yaml_node(item, allowed.item_type, (*path, str(number)), item.location, report)
         for number, item in enumerate(node.items)
     ]
-    shortest, longest = get_length_limits(allowed.length_constraints)
+    shortest, longest = get_annotation_length_limits(allowed.length_constraints)
     if len(values) < shortest:
         report.add_problem(
             node.location,
@@ -350,7 +361,7 @@ def _validate_list(node: ListNode, allowed: AllowedValues, path: KeyPath, report
     return allowed.sequence_type(values)
 
 
-def _is_yaml_mapping_required(node: Node, allowed: AllowedValues) -> bool:
+def _is_yaml_mapping_required(node: Node, allowed: ValuesAllowedForKey) -> bool:
     """Return whether validation must expect a YAML mapping for a scenario key, instead of a plain value.
 
     For example, the optional section `checkpoint:` must be a mapping unless the user has set it to null.
@@ -358,7 +369,7 @@ def _is_yaml_mapping_required(node: Node, allowed: AllowedValues) -> bool:
     return allowed.leaf_type is type(None) and not (isinstance(node, ScalarNode) and node.value is None)
 
 
-def _add_mapping_allowed_hint(message: str, allowed: AllowedValues) -> str:
+def _add_mapping_allowed_hint(message: str, allowed: ValuesAllowedForKey) -> str:
     """Add to a validation error message that the scenario key also accepts a YAML mapping, if it does.
 
     Without this, the message would list only the allowed plain values, such as numbers.
@@ -369,7 +380,7 @@ def _add_mapping_allowed_hint(message: str, allowed: AllowedValues) -> str:
     return f"{start} or {_describe_expected_yaml_mapping(allowed)}, got {end}"
 
 
-def _describe_expected_yaml_mapping(allowed: AllowedValues, got: Any = None) -> str:
+def _describe_expected_yaml_mapping(allowed: ValuesAllowedForKey, got: Any = None) -> str:
     if allowed.config_classes is None:
         return "a list of mappings"
     if allowed.tag_key is None:
@@ -384,7 +395,7 @@ MAX_ERRORS_PER_VALUE = 10
 
 
 @lru_cache(maxsize=1024)
-def build_validator(annotation: Any) -> TypeAdapter[Any]:
+def build_pydantic_validator(annotation: Any) -> TypeAdapter[Any]:
     """Return a strict pydantic validator for a type. For a type that pydantic does not support, it accepts anything."""
     try:
         return TypeAdapter(
@@ -394,14 +405,14 @@ def build_validator(annotation: Any) -> TypeAdapter[Any]:
         return TypeAdapter(Any)
 
 
-def validate_plain_value(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[str, ...], str]]]:
+def validate_scalar_or_list(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[str, ...], str]]]:
     """Validate a plain scenario value, such as a number or a list, against a type annotation.
 
     Return the converted value and a list of (key path, error message).
 
-    >>> validate_plain_value(3, float)
+    >>> validate_scalar_or_list(3, float)
     (3.0, [])
-    >>> validate_plain_value([1, "x"], list[int])
+    >>> validate_scalar_or_list([1, "x"], list[int])
     (None, [(('1',), "must be a whole number, got 'x'")])
     """
     # Only for JSON input does strict mode convert a list to a tuple. It still rejects a string as a number.
@@ -410,7 +421,7 @@ def validate_plain_value(value: Any, annotation: Any) -> tuple[Any, list[tuple[t
     except TypeError:
         return None, list(_find_unserializable_objects(value))
     try:
-        return build_validator(annotation).validate_json(text), []
+        return build_pydantic_validator(annotation).validate_json(text), []
     except ValidationError as error:
         errors, chosen = error.errors(include_url=False), annotation
     if isinstance(value, (list, dict)):
@@ -426,7 +437,7 @@ def validate_plain_value(value: Any, annotation: Any) -> tuple[Any, list[tuple[t
 
 def _find_unserializable_objects(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield an error message for each Python object in a scenario value that cannot be saved in a YAML file."""
-    if isinstance(value, PythonObject):
+    if isinstance(value, PythonObjectInScenario):
         kinds = "text, numbers, lists, mappings and fedsim's config objects"
         yield path, f"a scenario can contain only {kinds}; got {value}"
     elif isinstance(value, Mapping):
@@ -439,7 +450,7 @@ def _find_unserializable_objects(value: Any, path: tuple[str, ...] = ()) -> Iter
 
 def _collect_validation_errors(text: str, annotation: Any) -> list[ErrorDetails]:
     try:
-        build_validator(annotation).validate_json(text)
+        build_pydantic_validator(annotation).validate_json(text)
     except ValidationError as error:
         return error.errors(include_url=False)
     return []
@@ -475,7 +486,7 @@ def _format_pydantic_errors(
         given, allowed = value, annotation
         for key in keys:
             given = given[int(key)] if isinstance(given, list) else given[key]
-            allowed = get_item_type(allowed, key)
+            allowed = get_container_item_type(allowed, key)
         messages.setdefault(keys, format_validation_error(given, allowed))
     listed = list(messages.items())
     if len(listed) > MAX_ERRORS_PER_VALUE:

@@ -24,7 +24,7 @@ from fedsim.scenario.yaml_tree import (
     ScalarNode,
     SourceKind,
     SourceLocation,
-    UnreadableValue,
+    UnparsableYamlValue,
     yaml_node_to_python_value,
 )
 
@@ -40,7 +40,7 @@ _PLAIN_TAGS = {"tag:yaml.org,2002:" + kind for kind in ("str", "int", "float", "
 
 
 @dataclass(frozen=True)
-class Document:
+class ParsedYamlDocument:
     """A parsed YAML document. `complete` is False if a syntax error ended it early; keys may then be missing."""
 
     root: Node | None
@@ -48,11 +48,11 @@ class Document:
     complete: bool = True
 
 
-def parse_document(data: bytes, file: str, source: SourceKind = "file") -> Document:
-    """Parse one YAML document. Invalid input is reported in `Document.problems` and never raises an exception."""
+def parse_yaml_document(data: bytes, file: str, source: SourceKind = "file") -> ParsedYamlDocument:
+    """Parse one YAML document. Invalid input is reported in `ParsedYamlDocument.problems` and never raises an exception."""
 
-    def reject(message: str, line: int = 1, column: int = 1) -> Document:
-        return Document(None, (Problem(file, line, column, "", message),), complete=False)
+    def reject(message: str, line: int = 1, column: int = 1) -> ParsedYamlDocument:
+        return ParsedYamlDocument(None, (Problem(file, line, column, "", message),), complete=False)
 
     if len(data) > MAX_BYTES:
         return reject(f"the file is too large; a scenario may have up to {MAX_BYTES:,} bytes")
@@ -115,7 +115,7 @@ class _YamlTreeBuilder:
         self.root: Node | None = None
         self.count = 0
 
-    def compose(self, text: str) -> Document:
+    def compose(self, text: str) -> ParsedYamlDocument:
         complete = True
         try:
             self._process_parser_events(yaml.parse(text, Loader=yaml.CSafeLoader))
@@ -126,7 +126,7 @@ class _YamlTreeBuilder:
             complete = False
         if not complete and self.open:
             self.root = self._build_list_or_mapping_node(self.open[0])  # The part before the error is still validated.
-        return Document(self.root, tuple(self.problems), complete)
+        return ParsedYamlDocument(self.root, tuple(self.problems), complete)
 
     def _process_parser_events(self, events: Iterable[Any]) -> None:
         documents = 0
@@ -177,7 +177,7 @@ class _YamlTreeBuilder:
         if event.tag is None or event.tag == "!":
             return ScalarNode(parse_scalar(event.value) if unquoted and event.tag is None else event.value, location)
         if not self._check_yaml_tag_is_allowed(event):
-            return ScalarNode(UnreadableValue(), location)
+            return ScalarNode(UnparsableYamlValue(), location)
         if event.tag.endswith(":str"):
             return ScalarNode(event.value, location)
         value = parse_scalar(event.value)
@@ -216,12 +216,12 @@ class _YamlTreeBuilder:
                 f"*{event.anchor} refers to an undefined anchor; write &{event.anchor} before it",
                 self._format_current_key(),
             )
-            self._add_yaml_node_to_parent(ScalarNode(UnreadableValue(), location), 1, None)
+            self._add_yaml_node_to_parent(ScalarNode(UnparsableYamlValue(), location), 1, None)
             return
         anchored = self.anchors[event.anchor]
         if anchored is None:
             self._report_problem(location, f"*{event.anchor} would contain itself", self._format_current_key())
-            self._add_yaml_node_to_parent(ScalarNode(UnreadableValue(), location), 1, None)
+            self._add_yaml_node_to_parent(ScalarNode(UnparsableYamlValue(), location), 1, None)
         else:
             self._add_yaml_node_to_parent(anchored[0], anchored[1], None)
 
@@ -243,7 +243,7 @@ class _YamlTreeBuilder:
 
     def _build_list_or_mapping_node(self, collection: _UnfinishedListOrMapping) -> Node:
         if collection.broken:
-            return ScalarNode(UnreadableValue(), collection.location)
+            return ScalarNode(UnparsableYamlValue(), collection.location)
         if not collection.mapping:
             return ListNode(tuple(collection.nodes), collection.location)
         entries: dict[str, MappingEntry] = {}

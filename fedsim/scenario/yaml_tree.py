@@ -13,8 +13,8 @@ import numpy as np
 from fedsim.core.config.key_aliases import ALIASES, resolve_field_name
 from fedsim.core.config.serialization import get_config_options
 from fedsim.plugins.extension_point import PluginConfig, is_yaml_serializable
-from fedsim.plugins.reference import PythonObject
-from fedsim.scenario.config_types import AllowedValues, get_allowed_values, get_config_keys
+from fedsim.plugins.reference import PythonObjectInScenario
+from fedsim.scenario.config_types import ValuesAllowedForKey, get_config_keys, get_values_allowed_by_annotation
 
 SourceKind = Literal["file", "base", "--set", "sweep", "default"]
 
@@ -29,7 +29,7 @@ class SourceLocation:
     source: SourceKind = "file"
 
 
-class UnreadableValue(str):
+class UnparsableYamlValue(str):
     """A placeholder for a YAML value that could not be parsed. Validation skips it, because it is already reported."""
 
     __slots__ = ()
@@ -39,7 +39,7 @@ class UnreadableValue(str):
 class ScalarNode:
     """A parsed string, number, boolean, null or Python object, with its location in the scenario file."""
 
-    value: str | int | float | bool | PythonObject | None
+    value: str | int | float | bool | PythonObjectInScenario | None
     location: SourceLocation
 
 
@@ -99,9 +99,9 @@ def find_yaml_node_or_ancestor(node: Node, path: Sequence[str]) -> Node:
     return node
 
 
-def is_unreadable_value(node: Node) -> bool:
+def is_unparsable_yaml_value(node: Node) -> bool:
     """Return whether a node of a parsed scenario is the placeholder for a YAML value that could not be parsed."""
-    return isinstance(node, ScalarNode) and isinstance(node.value, UnreadableValue)
+    return isinstance(node, ScalarNode) and isinstance(node.value, UnparsableYamlValue)
 
 
 def find_yaml_node_at_path(node: Node, path: Sequence[str]) -> Node | None:
@@ -110,14 +110,14 @@ def find_yaml_node_at_path(node: Node, path: Sequence[str]) -> Node | None:
     return nearest if not path or nearest is not find_yaml_node_or_ancestor(node, path[:-1]) else None
 
 
-def expand_shorthand_to_mapping(node: Node, allowed: AllowedValues) -> Node:
+def expand_shorthand_to_mapping(node: Node, allowed: ValuesAllowedForKey) -> Node:
     """Expand a scenario shorthand into a YAML mapping, for example `fedavg` into `{name: fedavg}`.
 
     A Python object becomes the mapping of its options. Other values are returned unchanged.
     """
-    if not isinstance(node, ScalarNode) or is_unreadable_value(node):
+    if not isinstance(node, ScalarNode) or is_unparsable_yaml_value(node):
         return node
-    if isinstance(node.value, PythonObject):
+    if isinstance(node.value, PythonObjectInScenario):
         if allowed.extension_point is not None:
             return plugin_object_to_yaml_mapping(node.value, node.location, str(allowed.tag_key))
         target = node.value.target
@@ -134,7 +134,7 @@ def expand_shorthand_to_mapping(node: Node, allowed: AllowedValues) -> Node:
 
 
 def normalize_key_spelling(
-    node: MappingNode, allowed: AllowedValues, folder: str, tags: Mapping[str, Any] | None = None
+    node: MappingNode, allowed: ValuesAllowedForKey, folder: str, tags: Mapping[str, Any] | None = None
 ) -> MappingNode:
     """Replace alternative key spellings in a scenario section with the standard ones: `normalize` -> `normalise`.
 
@@ -155,7 +155,7 @@ def normalize_nested_key_spellings(node: Node, annotation: Any, folder: str) -> 
     """Replace alternative key spellings, such as `normalize`, with the field names throughout a parsed scenario."""
     if not _has_alternative_key_spelling(node):
         return node
-    allowed = get_allowed_values(annotation)
+    allowed = get_values_allowed_by_annotation(annotation)
     if isinstance(node, ListNode) and allowed.item_type is not None:
         return ListNode(
             tuple(normalize_nested_key_spellings(item, allowed.item_type, folder) for item in node.items), node.location
@@ -187,7 +187,7 @@ def _get_scalar_values_by_key(node: MappingNode) -> dict[str, Any]:
     return {key: getattr(entry.node, "value", None) for key, entry in node.entries.items()}
 
 
-def expand_all_shorthands(tree: MappingNode, annotation: Any, folder: str) -> MappingNode:
+def expand_scenario_shorthands(tree: MappingNode, annotation: Any, folder: str) -> MappingNode:
     """Expand all shorthands such as `strategy: fedavg` in a parsed scenario into mappings."""
     expanded = _expand_shorthands_recursively(tree, annotation, folder)
     assert isinstance(expanded, MappingNode), "a mapping stays a mapping"
@@ -195,7 +195,7 @@ def expand_all_shorthands(tree: MappingNode, annotation: Any, folder: str) -> Ma
 
 
 def _expand_shorthands_recursively(node: Node, annotation: Any, folder: str) -> Node:
-    allowed = get_allowed_values(annotation)
+    allowed = get_values_allowed_by_annotation(annotation)
     if isinstance(node, ListNode) and allowed.item_type is not None:
         return ListNode(
             tuple(_expand_shorthands_recursively(item, allowed.item_type, folder) for item in node.items), node.location
@@ -208,7 +208,7 @@ def _expand_shorthands_recursively(node: Node, annotation: Any, folder: str) -> 
     known = get_config_keys(cls) if cls is not None else {}
     entries = dict(node.entries)
     for name, entry in node.entries.items():
-        child_values = get_allowed_values(known[name].annotation) if name in known else None
+        child_values = get_values_allowed_by_annotation(known[name].annotation) if name in known else None
         # Other keys hold leaves, which need no expansion.
         if child_values is not None and (child_values.config_classes is not None or child_values.item_type is not None):
             entries[name] = MappingEntry(
@@ -217,7 +217,7 @@ def _expand_shorthands_recursively(node: Node, annotation: Any, folder: str) -> 
     return MappingNode(entries, node.location)
 
 
-def plugin_object_to_yaml_mapping(plugin: PythonObject, location: SourceLocation, key: str) -> MappingNode:
+def plugin_object_to_yaml_mapping(plugin: PythonObjectInScenario, location: SourceLocation, key: str) -> MappingNode:
     """Convert a user's plugin object to a scenario section, in the form of a parsed YAML mapping.
 
     The mapping stores the object under `key`, such as `name` or `kind`. If the object is a dataclass, each of its
@@ -232,11 +232,11 @@ def plugin_object_to_yaml_mapping(plugin: PythonObject, location: SourceLocation
             if f.init and f.name != key
         }
         nested_plugins = {
-            name: ScalarNode(PythonObject(field_values[name]), location)
+            name: ScalarNode(PythonObjectInScenario(field_values[name]), location)
             for name in _find_plugin_fields(type(target), field_values)
         }
         if all(name in nested_plugins or is_yaml_serializable(value) for name, value in field_values.items()):
-            plugin = PythonObject(type(target))
+            plugin = PythonObjectInScenario(type(target))
             entries = {
                 name: MappingEntry(location, nested_plugins.get(name) or python_value_to_yaml_node(value, location))
                 for name, value in field_values.items()
@@ -247,7 +247,9 @@ def plugin_object_to_yaml_mapping(plugin: PythonObject, location: SourceLocation
 def _find_plugin_fields(cls: type, field_values: Mapping[str, Any]) -> Iterator[str]:
     """Yield the names of a plugin's options that hold further plugins (user-defined classes or objects)."""
     try:
-        allowed_by_field = {name: get_allowed_values(key.annotation) for name, key in get_config_keys(cls).items()}
+        allowed_by_field = {
+            name: get_values_allowed_by_annotation(key.annotation) for name, key in get_config_keys(cls).items()
+        }
     except (NameError, TypeError):  # Invalid type hints are reported when the class is loaded.
         return
     for name, value in field_values.items():

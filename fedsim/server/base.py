@@ -16,7 +16,7 @@ from fedsim.backends import arrays
 from fedsim.backends.grid import NodeGrid, RoundWork
 from fedsim.core import Cohort, Diagnostics, Failure, Reply
 from fedsim.core.client_hooks import ClientInstructions
-from fedsim.core.coefficients import Coefficients
+from fedsim.core.coefficients import ClientUpdateCoefficients
 from fedsim.core.contracts import NO_DIAGNOSTICS, Ids, Parameters, RuleState, Vector
 from fedsim.core.state_serialization import SAVED_AS
 
@@ -117,7 +117,7 @@ class RoundResult:
     cohort_sum: Vector | None
     replies: tuple[Reply, ...]
     failures: tuple[Failure, ...] = ()
-    coefficients: Coefficients | None = None
+    coefficients: ClientUpdateCoefficients | None = None
     diagnostics: Diagnostics = NO_DIAGNOSTICS
     extra_bytes: tuple[int, int] | None = (0, 0)
     lora_error: LoraAggregationError | None = None
@@ -150,7 +150,9 @@ class ServerStrategy(Strategy):
         """Return the server's models, each with the ids of the clients that use it; None stands for all clients."""
         return ((state.params, None),)
 
-    def list_client_state_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
+    def list_means_of_stored_client_vectors(
+        self, state: ServerState, round: int
+    ) -> Iterator[tuple[str, Vector, Vector]]:
         """Yield the server's running means of vectors that the clients store, to check their rounding error.
 
         For example, FedVARP's server updates the mean of the clients' stored updates incrementally in each round. Each

@@ -29,7 +29,7 @@ from fedsim.core.errors import ScenarioError
 from fedsim.core.messages import AsyncTrainingJobs, ClientTrainingJob
 from fedsim.core.sums import MODEL_LAG
 from fedsim.participation.buffered.arrival_schedule import (
-    ScheduleCursor,
+    AsyncServerStepCursor,
     ServerStep,
     TrainingJob,
     list_client_ids_of_jobs,
@@ -49,7 +49,7 @@ class BufferedStrategy(RuleStrategy):
     *args, **kwargs : the parameters of the base class `RuleStrategy`, such as the aggregation rule.
     """
 
-    def __init__(self, *args: Any, cursor: ScheduleCursor, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, cursor: AsyncServerStepCursor, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.cursor = cursor
         self._lane_size: int | None = None
@@ -100,7 +100,7 @@ class BufferedStrategy(RuleStrategy):
         return tasks
 
     def _build_global_model_array_record(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
-        return records.build_model_versions_record(next(iter(tasks.values()))) if tasks else arrays
+        return records.build_async_model_versions_record(next(iter(tasks.values()))) if tasks else arrays
 
     def _snapshot_global_model(self, state: ServerState, step: ServerStep) -> ModelVersion:
         """Snapshot the current global model for the asynchronous clients that start training from it now.

@@ -20,11 +20,11 @@ from fedsim.backends import arrays as records
 from fedsim.backends.grid import NodeGrid
 from fedsim.clients.random_projection import RandomProjection
 from fedsim.core import Cohort, Diagnostics, Population, Reply
-from fedsim.core.clusters import ClusterAssignment, ClusteringDataRequest, ClusterRule
-from fedsim.core.coefficients import Coefficients, replace_array_in_state
-from fedsim.core.contracts import Ids, Parameters, RuleState, RunConstant, Vector
+from fedsim.core.clusters import ClusterAssignment, ClusteredStrategy, ClusteringDataRequest
+from fedsim.core.coefficients import ClientUpdateCoefficients, replace_array_in_state
+from fedsim.core.contracts import ConstantDuringRun, Ids, Parameters, RuleState, Vector
 from fedsim.core.state_serialization import SAVED_AS, VariableSizeState, flatten_state, pack_state, restore_state
-from fedsim.core.sums import DELTA, group_by_node, sum_statistics_exactly
+from fedsim.core.sums import DELTA, group_clients_by_node, sum_statistics_exactly
 from fedsim.server.base import LoraAggregationError, RoundResult, ServerState, ServerStrategy, sum_vectors_in_order
 from fedsim.server.strategy import RuleStrategy
 
@@ -46,9 +46,9 @@ class ClusterState(VariableSizeState):
     clustering: RuleState = field(metadata={SAVED_AS: "own"})
     cluster_of: Ids = field(metadata={SAVED_AS: "of"})
     server_states: tuple[ServerState, ...] = field(metadata={SAVED_AS: "each"})
-    strategy: ClusterStrategy = field(repr=False, compare=False, metadata={SAVED_AS: "house"})
+    strategy: ClusteredFLStrategy = field(repr=False, compare=False, metadata={SAVED_AS: "house"})
 
-    def build_template(self, arrays: Mapping[str, npt.NDArray[Any]]) -> ClusterState:
+    def build_placeholder_for_restore(self, arrays: Mapping[str, npt.NDArray[Any]]) -> ClusterState:
         """Return a placeholder state of clustered FL into which a checkpoint's `arrays` can be loaded.
 
         It has as many clusters as the checkpoint, with the same clients in each.
@@ -73,7 +73,7 @@ class _ClientClusterRoundState:
     messages: int
 
 
-class ClusterStrategy(ServerStrategy, RunConstant):
+class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
     """A Flower strategy for clustered federated learning, which trains one model for each cluster of clients.
 
     It needs one of fedsim's own back ends (a `NodeGrid`), because it calls the nodes directly.
@@ -91,7 +91,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
 
     def __init__(
         self,
-        rule: ClusterRule,
+        rule: ClusteredStrategy,
         population: Population,
         participation: Callable[[int], Ids],
         num_nodes: int,
@@ -145,7 +145,9 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             for k, cluster_state in enumerate(clusters.server_states)
         )
 
-    def list_client_state_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
+    def list_means_of_stored_client_vectors(
+        self, state: ServerState, round: int
+    ) -> Iterator[tuple[str, Vector, Vector]]:
         """Yield, for each client cluster, the means of per-client vectors that the server updates incrementally.
 
         An example is FedVARP's mean of the clients' stored updates. Each item is (name, mean, client weights).
@@ -153,7 +155,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         clusters: ClusterState = state.rule
         for model, cluster_state in enumerate(clusters.server_states):
             members = np.flatnonzero(clusters.cluster_of == model)
-            for name, mean, weights in self.create_strategy_for_cluster(members).list_client_state_running_means(
+            for name, mean, weights in self.create_strategy_for_cluster(members).list_means_of_stored_client_vectors(
                 cluster_state, round
             ):
                 yield name, mean, self._expand_weights_to_all_clients(members, weights)
@@ -221,7 +223,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
 
         Each node runs `method(params, clients, *arguments)` on its own clients, for example to get their losses.
         """
-        positions = dict(group_by_node(clients, self.num_nodes))
+        positions = dict(group_clients_by_node(clients, self.num_nodes))
         calls = {node: (params, clients[indices], *arguments) for node, indices in positions.items()}
         answers = grid.call_nodes(method, calls)
         rows = np.concatenate([answers[node] for node in positions])
@@ -398,7 +400,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
 
     def _combine_client_coefficients(
         self, shares: Sequence[float], results: Sequence[RoundResult], order: Ids
-    ) -> Coefficients | None:
+    ) -> ClientUpdateCoefficients | None:
         """In clustered FL, return each client's aggregation weight in a round, combined over all clusters.
 
         The weights describe how the clients' updates change the weighted mean of the clusters' models. Return None if a
@@ -411,9 +413,9 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         stale = np.zeros(self.population.num_clients)
         for share, cluster, part in zip(shares, self._clusters, parts, strict=True):
             if part.stale is None:
-                return Coefficients(fresh)
+                return ClientUpdateCoefficients(fresh)
             stale[cluster.members] = share * part.stale
-        return Coefficients(fresh, stale)
+        return ClientUpdateCoefficients(fresh, stale)
 
     def _combine_cluster_metrics(self, shares: Sequence[float], results: Sequence[RoundResult]) -> Diagnostics:
         """Merge the metrics that the client clusters' aggregation rules report into one set of metrics for the round.

@@ -24,7 +24,7 @@ from fedsim.core.sums import sum_statistics_exactly
 from fedsim.models.lora.factors import AdapterLayout
 from fedsim.plugins.randomness import restoring_global_generators
 from fedsim.server.base import RoundResult, ServerState, ServerStrategy
-from fedsim.server.lora import measure_aggregation_error
+from fedsim.server.lora import measure_lora_aggregation_error
 from fedsim.strategies.flower import builtin
 from fedsim.strategies.stock import StockFlowerStrategy
 
@@ -129,7 +129,7 @@ class FlowerBuiltinStrategy(ServerStrategy):
         adapters = (
             None
             if self.adapters is None
-            else measure_aggregation_error(self.adapters, before, np.array(deltas), shares)
+            else measure_lora_aggregation_error(self.adapters, before, np.array(deltas), shares)
         )
         outcome = RoundResult(
             invited=self._cohort,

@@ -21,7 +21,7 @@ from fedsim.backends.grid import cast_replies_to_flower_messages
 from fedsim.backends.records import count_message_bytes, decode_node_command, encode_node_command
 from fedsim.core import ClusterLostError, Cohort, EnvironmentInfo, Failure, Reply, rng
 from fedsim.core.contracts import Ids
-from fedsim.strategies.gossip import Gossip, GossipState, RoundMessages
+from fedsim.strategies.gossip import Gossip, GossipExchangeResult, GossipState
 
 MERGE_MESSAGE_TYPE = f"{MessageType.TRAIN}.merge"
 EVALUATE_MESSAGE_TYPE = f"{MessageType.EVALUATE}.judge"
@@ -43,7 +43,7 @@ class GossipRoundResult:
 
     invited: Cohort
     cohort: Cohort
-    exchange: RoundMessages
+    exchange: GossipExchangeResult
     train_replies: tuple[GossipReply, ...]
     merge_replies: tuple[GossipReply, ...]
     failures: tuple[Failure, ...]
@@ -60,7 +60,7 @@ class _RoundInProgress:
     trained: tuple[GossipReply, ...] = ()
     cohort: Cohort | None = None
     failures: tuple[Failure, ...] = ()
-    exchange: RoundMessages | None = None
+    exchange: GossipExchangeResult | None = None
     bytes_down: int = 0
 
 

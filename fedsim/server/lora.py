@@ -13,13 +13,13 @@ import numpy as np
 
 from fedsim.core import Cohort, Rule
 from fedsim.core.client_hooks import ClientInstructions
-from fedsim.core.coefficients import Coefficients
+from fedsim.core.coefficients import ClientUpdateCoefficients
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import LORA_CARRY_FACTORS
 from fedsim.core.state_serialization import pack_state, restore_state
 from fedsim.core.sums import ClientRows, NodeRequest, StoredUpdatesRequest, Sums, Vector
 from fedsim.models.lora.factors import AdapterLayout, mask_parameters_frozen_in_round
-from fedsim.models.lora.low_rank_products import compute_squared_norm_of_sum, sum_matrix_products
+from fedsim.models.lora.low_rank_products import compute_squared_norm_of_product_sum, sum_matrix_products
 from fedsim.models.lora.methods.fedex import compute_aggregation_error_rank, factorize_aggregation_error
 from fedsim.server.base import LoraAggregationError, ServerState
 
@@ -27,7 +27,7 @@ UPDATES_REQUEST, STORED_UPDATES_REQUEST = "model.lora.updates", "model.lora.memo
 """The names under which the server requests, for LoRA, each participant's update and each client's stored update."""
 
 
-def measure_aggregation_error(
+def measure_lora_aggregation_error(
     adapters: AdapterLayout, params: Parameters, deltas: Vector, weights: Vector
 ) -> LoraAggregationError:
     """Measure the error that comes from averaging the LoRA factors B and A separately instead of their product B A.
@@ -48,8 +48,8 @@ def measure_aggregation_error(
             for (b, a), (d_b, d_a) in zip(
                 adapters.iterate_factors(params), adapters.iterate_factor_updates(deltas), strict=True
             ):
-                error += compute_squared_norm_of_sum(*factorize_aggregation_error(shares, d_b, d_a))
-                product += compute_squared_norm_of_sum(shares[:, None, None] * (b + d_b), a + d_a)
+                error += compute_squared_norm_of_product_sum(*factorize_aggregation_error(shares, d_b, d_a))
+                product += compute_squared_norm_of_product_sum(shares[:, None, None] * (b + d_b), a + d_a)
     return LoraAggregationError(error, product)
 
 
@@ -80,7 +80,7 @@ class LoraServer:
     weights: Vector
     client_ids: Ids
 
-    def build_client_update_requests(self) -> dict[str, NodeRequest]:
+    def request_individual_client_updates(self) -> dict[str, NodeRequest]:
         """Return the requests that make the nodes send each client's LoRA update individually, and not only sums.
 
         The server needs them to measure and correct the error of averaging the LoRA factors separately. They cause no
@@ -124,7 +124,7 @@ class LoraServer:
         after: ServerState,
         cohort: Cohort,
         sums: Sums,
-        update_coefficients: Coefficients | None,
+        update_coefficients: ClientUpdateCoefficients | None,
         rate: float,
     ) -> tuple[ServerState, LoraAggregationError | None]:
         """Finish a server step of federated LoRA: restore any frozen factor, and correct the base weights if needed.
@@ -142,7 +142,7 @@ class LoraServer:
         after = self._restore_frozen_lora_factor(before, after, cohort.round)
         if not self.adapters.layer_names:
             return after, None
-        result = measure_aggregation_error(
+        result = measure_lora_aggregation_error(
             self.adapters, before.params, sums[UPDATES_REQUEST], self.weights[cohort.clients]
         )
         if not self.adapters.lora.updates_base_weights:
@@ -167,7 +167,7 @@ class LoraServer:
         params = params.copy()
         with np.errstate(over="ignore", invalid="ignore"):
             for residual, changes in zip(
-                self.adapters.iterate_base_weight_residuals(params),
+                self.adapters.iterate_fedex_weight_corrections(params),
                 self.adapters.iterate_factor_updates(rows),
                 strict=True,
             ):

@@ -30,16 +30,16 @@ from fedsim.core.contracts import Parameters
 from fedsim.core.sums import Vector
 from fedsim.models.lora.factors import AdapterLayout, mask_parameters_frozen_in_round
 from fedsim.models.lora.low_rank_products import (
-    compute_inner_products,
-    compute_squared_norm_of_sum,
-    compute_squared_norms,
+    compute_low_rank_inner_products,
+    compute_squared_norm_of_product_sum,
+    compute_squared_norms_of_products,
     matmul_reproducibly,
     sum_matrix_products,
 )
 
 
 @dataclass(frozen=True)
-class LoraWeightChangeDistances:
+class LoraUpdateDistanceMeasure:
     """Measures squared distances between updates of LoRA factors by the change that they cause in the layers' weights.
 
     `params` is the current model, and `rate` is the server's learning rate.
@@ -55,7 +55,7 @@ class LoraWeightChangeDistances:
             self.adapters.iterate_factors(self.params), self.adapters.iterate_factor_updates(update[None]), strict=True
         )
         total = sum(
-            compute_squared_norm_of_sum(*_factorize_weight_changes(*factors, *change, self.rate))
+            compute_squared_norm_of_product_sum(*_factorize_weight_changes(*factors, *change, self.rate))
             for factors, change in layers
         )
         return self.adapters.lora.scale**2 * total + float((update[self.adapters.non_lora_parameter_mask] ** 2).sum())
@@ -74,7 +74,7 @@ class LoraWeightChangeDistances:
             covariance = self.rate / len(updates) * sum_matrix_products(d_b, d_a)
             left, right = _factorize_weight_changes(b, a, d_b, d_a, self.rate)
             cross = (matmul_reproducibly(left.swapaxes(1, 2), covariance) * right).sum(axis=(1, 2))
-            squares += scale**2 * (compute_squared_norms(left, right) - 2 * cross + (covariance**2).sum())
+            squares += scale**2 * (compute_squared_norms_of_products(left, right) - 2 * cross + (covariance**2).sum())
             distance += scale**2 * float(((offset + covariance) ** 2).sum())
         return distance, np.maximum(squares, 0.0)
 
@@ -92,11 +92,11 @@ class LoraWeightChangeDistances:
         variance = float((q * (contributions[:, others] ** 2).sum(axis=1)).sum())
         for b, a, u_b, u_a, offset in self._iterate_factors_and_bias_per_layer(mean, contributions, target):
             covariance = self.rate * sum_matrix_products(q[:, None, None] * u_b, u_a)
-            single = compute_squared_norms(
+            single = compute_squared_norms_of_products(
                 *_factorize_weight_changes(b, a, u_b, u_a, self.rate * (1 - 2 * p)[:, None, None])
             )
             grams = matmul_reproducibly(u_b.swapaxes(1, 2), u_b), matmul_reproducibly(u_a, u_a.swapaxes(1, 2))
-            pairs = np.einsum("iab,jab->ij", *grams) + compute_inner_products(
+            pairs = np.einsum("iab,jab->ij", *grams) + compute_low_rank_inner_products(
                 u_b, u_a, crossed=True
             )  # |U_ij|^2 + <U_ij, U_ji>
             np.fill_diagonal(pairs, 0.0)
@@ -136,7 +136,9 @@ def embed_lora_updates_as_vectors(adapters: AdapterLayout, params: Parameters, r
     others = rows[:, adapters.non_lora_parameter_mask]
     gram = matmul_reproducibly(others, others.T)
     for factors, change in zip(adapters.iterate_factors(params), adapters.iterate_factor_updates(rows), strict=True):
-        gram += adapters.lora.scale**2 * compute_inner_products(*_factorize_weight_changes(*factors, *change, 1.0))
+        gram += adapters.lora.scale**2 * compute_low_rank_inner_products(
+            *_factorize_weight_changes(*factors, *change, 1.0)
+        )
     if not np.isfinite(gram).all():  # The run is diverging.
         return np.full(gram.shape, np.nan)
     values, vectors = np.linalg.eigh(gram)

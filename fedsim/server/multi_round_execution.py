@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 
 from flwr.app import Message, RecordDict
 
-from fedsim.backends.grid import CollectedReplies, NodeGrid, PendingTasks, RoundWork
+from fedsim.backends.grid import CollectedReplies, NodeGrid, PendingTrainingTasks, RoundWork
 from fedsim.backends.hosted_grid import WorkerPoolGrid
 from fedsim.clients.node import Node
 from fedsim.core import Reply
@@ -73,15 +73,15 @@ class MultiRoundBackend(NodeGrid):
         self.nodes_run_by_host = {"host-0": [*range(hosts.num_nodes)]}
         self._results: dict[int, PrecomputedRound] = {}
 
-    def send_training_tasks(self, work: RoundWork) -> PendingTasks:
+    def send_training_tasks(self, work: RoundWork) -> PendingTrainingTasks:
         """Hold back a round's training tasks instead of sending them to a worker at once.
 
         To save communication, `collect` later has one worker run several consecutive rounds in one request.
         """
         assert isinstance(work, Mapping), "this grid accepts only Task objects, not Flower messages"
-        return PendingTasks(tasks=work)
+        return PendingTrainingTasks(tasks=work)
 
-    def collect(self, sent: PendingTasks) -> CollectedReplies:
+    def collect(self, sent: PendingTrainingTasks) -> CollectedReplies:
         """Return the clients' training results for a round, which a worker may have computed in advance.
 
         If the round has not run yet, one worker runs it together with the rounds that follow.
@@ -128,9 +128,9 @@ class MultiRoundBackend(NodeGrid):
         """From now on, wait at most `limit_s` seconds for the reply of any worker."""
         self._hosts.set_wait_timeout(limit_s)
 
-    def describe(self) -> dict[str, Any]:
+    def describe_backend_settings(self) -> dict[str, Any]:
         """Return a description of the back end on which the clients train, for the run's summary.json."""
-        return self._hosts.describe()
+        return self._hosts.describe_backend_settings()
 
     def close(self) -> None:
         """Leave the workers running. The code that started the wrapped training back end shuts it down."""

@@ -38,21 +38,21 @@ import numpy as np
 from fedsim.backends.grid import NodeGrid
 from fedsim.clients.random_projection import RandomProjection
 from fedsim.core import Cohort, Correction, EnvironmentInfo, Population, Rule, ScenarioError, rng
-from fedsim.core.coefficients import Coefficients, compute_coefficients
-from fedsim.core.config.serialization import format_short_value
+from fedsim.core.coefficients import ClientUpdateCoefficients, compute_client_update_coefficients
+from fedsim.core.config.serialization import format_option_value_for_label
 from fedsim.core.contracts import Ids, Parameters, RuleState
-from fedsim.core.sums import DELTA, Vector, group_by_node
+from fedsim.core.sums import DELTA, Vector, group_clients_by_node
 from fedsim.models.lora.factors import AdapterLayout
-from fedsim.participation.buffered.arrival_schedule import ArrivalSchedule
-from fedsim.participation.buffered.schedule_lookahead import UpcomingCohortSampler
+from fedsim.participation.buffered.arrival_schedule import UpdateArrivalSchedule
+from fedsim.participation.buffered.schedule_lookahead import AsyncCohortLookahead
 from fedsim.participation.held_out_clients import draw_held_out_clients
-from fedsim.participation.resampling import get_independent_probabilities, make_cohort_sampler
+from fedsim.participation.resampling import get_probabilities_if_clients_independent, make_cohort_sampler
 from fedsim.plugins.extension_point import copy_value_if_passed_to_plugin
 from fedsim.privacy.noise import GaussianSumNoise
 from fedsim.scenario import Scenario
 from fedsim.server import privacy
 from fedsim.server.base import ServerState
-from fedsim.server.lora_probe import LoraWeightChangeDistances, embed_lora_updates_as_vectors, zero_frozen_lora_factor
+from fedsim.server.lora_probe import LoraUpdateDistanceMeasure, embed_lora_updates_as_vectors, zero_frozen_lora_factor
 from fedsim.strategies import get_catalog
 from fedsim.strategies.shorthands.base import FedAvgVariant
 
@@ -60,7 +60,9 @@ OWN_STRATEGY_TAG = "this"
 """The suffix of the bias and variance metrics of the run's own strategy, as in `probe_variance.this`."""
 
 
-def list_default_strategies(numbers: Mapping[str, Sequence[float]], *, buffered: bool = False) -> dict[str, Rule]:
+def list_strategies_probed_by_default(
+    numbers: Mapping[str, Sequence[float]], *, buffered: bool = False
+) -> dict[str, Rule]:
     """Return the aggregation rules whose bias and variance are measured by default, keyed by metric suffix.
 
     These are all variants of the built-in rules that are linear in the clients' updates. `numbers` maps a numeric
@@ -93,7 +95,7 @@ def select_probed_rules(
     """
     has_probabilities = population.probabilities is not None
     if chosen is None:
-        rules = list_default_strategies({"beta": betas}, buffered=buffered)
+        rules = list_strategies_probed_by_default({"beta": betas}, buffered=buffered)
         return {tag: rule for tag, rule in rules.items() if has_probabilities or not rule.needs_probabilities()}
     selected: dict[str, Rule] = {}
     for tag, rule in zip(build_strategy_labels(chosen), chosen, strict=True):
@@ -121,7 +123,7 @@ def build_strategy_labels(rules: Sequence[Any]) -> list[str]:
             _get_rule_option_default(option) for option in fields(rule) if option.init and option.name != "name"
         )
         parts = (
-            re.findall(r"[\w.+-]+", format_short_value(value))
+            re.findall(r"[\w.+-]+", format_option_value_for_label(value))
             for value, default in zip(values, defaults, strict=True)
             if value != default
         )
@@ -171,7 +173,7 @@ class ProbeEstimate:
     factor_bias2: float | None = None
     factor_variance: float | None = None
 
-    def with_lora_factor_estimate(self, factors: ProbeEstimate) -> ProbeEstimate:
+    def with_lora_factor_bias_and_variance(self, factors: ProbeEstimate) -> ProbeEstimate:
         """Return a copy of an update's bias and variance estimate, with the values for the LoRA factors added.
 
         With LoRA, the main estimate describes the change in the product B A. The added values describe the change in
@@ -193,7 +195,9 @@ class ProbeEstimate:
         return {f"probe_{name}.{tag}": value for name, value in self.to_dict().items()}
 
 
-def combine_new_and_stored_updates(coefficients: Coefficients, clients: Ids, fresh: Vector, stale: Vector) -> Vector:
+def combine_new_and_stored_updates(
+    coefficients: ClientUpdateCoefficients, clients: Ids, fresh: Vector, stale: Vector
+) -> Vector:
     """Return the server's update as a weighted sum of the participants' new updates and all clients' stored updates.
 
     `fresh` and `stale` hold the new and the stored updates, with one row for each client of the run.
@@ -225,7 +229,7 @@ def compute_nonlinear_rule_update(
     return np.zeros(fresh.shape[1]) if update is None else update
 
 
-class DistanceMeasure(Protocol):
+class UpdateDistanceMeasure(Protocol):
     """The protocol for measuring squared distances between model updates, from which bias and variance are computed."""
 
     def compute_squared_norm(self, update: Vector) -> float:
@@ -261,11 +265,11 @@ class _EuclideanUpdateDistances:
         return float(((mean - target) ** 2).sum()), float((p * (1 - p)) @ (contributions**2).sum(axis=1))
 
 
-EUCLIDEAN: DistanceMeasure = _EuclideanUpdateDistances()
+EUCLIDEAN: UpdateDistanceMeasure = _EuclideanUpdateDistances()
 
 
 def estimate_bias_and_variance(
-    updates: Vector, target: Vector, distances: DistanceMeasure = EUCLIDEAN
+    updates: Vector, target: Vector, distances: UpdateDistanceMeasure = EUCLIDEAN
 ) -> ProbeEstimate:
     """Estimate the squared bias and variance of sampled updates (one per row), given the ideal update `target`."""
     draws = len(updates)
@@ -276,12 +280,12 @@ def estimate_bias_and_variance(
 
 
 def compute_exact_bias_and_variance(
-    get_coefficients: Callable[[Ids], Coefficients],
+    get_coefficients: Callable[[Ids], ClientUpdateCoefficients],
     p: Vector,
     fresh: Vector,
     stale: Vector,
     target: Vector,
-    distances: DistanceMeasure = EUCLIDEAN,
+    distances: UpdateDistanceMeasure = EUCLIDEAN,
 ) -> tuple[float, float] | None:
     """Return the exact squared bias and variance of the server's update when clients take part independently.
 
@@ -345,7 +349,7 @@ class BiasVarianceProbe:
         population: Population,
         size: int,
         adapters: AdapterLayout | None = None,
-        arrivals: ArrivalSchedule | None = None,
+        arrivals: UpdateArrivalSchedule | None = None,
     ) -> None:
         assert scenario.probe is not None
         self.interval, self.num_draws = scenario.probe.every, scenario.probe.draws
@@ -358,7 +362,10 @@ class BiasVarianceProbe:
         self.independent_probabilities: Vector | None = None
         self._draw_cohorts: Callable[[int], list[Cohort]]
         if arrivals is None:
-            faults, probabilities = scenario.faults, get_independent_probabilities(scenario.participation, info)
+            faults, probabilities = (
+                scenario.faults,
+                get_probabilities_if_clients_independent(scenario.participation, info),
+            )
             sample_cohort = make_cohort_sampler(scenario.participation, info, faults)
             held_out = draw_held_out_clients(scenario.evaluate.held_out, info.num_clients, info.seed)
 
@@ -371,7 +378,7 @@ class BiasVarianceProbe:
                 probabilities if probabilities is None or faults is None else probabilities * faults.success_probability
             )
         else:
-            self._draw_cohorts = UpcomingCohortSampler(arrivals, self.num_draws).sample
+            self._draw_cohorts = AsyncCohortLookahead(arrivals, self.num_draws).sample
         self.has_explicit_rules = scenario.probe.family is not None
         self.compared_rules = select_probed_rules(
             scenario.probe.family, scenario.probe.betas, population, buffered=bool(arrivals)
@@ -439,10 +446,11 @@ class BiasVarianceProbe:
             embedded = embed_lora_updates_as_vectors(adapters, params, np.concatenate([fresh, stale]))
             model = compare(embedded[: len(fresh)], embedded[len(fresh) :], self._unprojected)
         else:
-            distances = LoraWeightChangeDistances(adapters, params, self.rule.get_server_lr(round))
+            distances = LoraUpdateDistanceMeasure(adapters, params, self.rule.get_server_lr(round))
             model = compare(fresh, stale, self._unprojected, distances)
         estimates = {
-            tag: estimate.with_lora_factor_estimate(factors.estimates[tag]) for tag, estimate in model.estimates.items()
+            tag: estimate.with_lora_factor_bias_and_variance(factors.estimates[tag])
+            for tag, estimate in model.estimates.items()
         }
         return ProbeResult(estimates, model.full_update_squared_norm)
 
@@ -473,7 +481,7 @@ class BiasVarianceProbe:
         fresh: Vector,
         stale: Vector,
         sketch: RandomProjection,
-        distances: DistanceMeasure = EUCLIDEAN,
+        distances: UpdateDistanceMeasure = EUCLIDEAN,
     ) -> ProbeResult:
         """Estimate the bias and variance of the update of the run's aggregation rule and of each rule compared to it.
 
@@ -489,8 +497,8 @@ class BiasVarianceProbe:
             nonlinear_correction = self._get_nonlinear_drift_correction(correction) if tag == OWN_STRATEGY_TAG else None
             is_linear = rule.linear and nonlinear_correction is None
 
-            def get_coefficients(clients: Ids, rule: Rule = rule, state: RuleState = state) -> Coefficients:
-                return compute_coefficients(rule, state, Cohort(round, clients), self.population.weights)
+            def get_coefficients(clients: Ids, rule: Rule = rule, state: RuleState = state) -> ClientUpdateCoefficients:
+                return compute_client_update_coefficients(rule, state, Cohort(round, clients), self.population.weights)
 
             exact, noise = None, self.noise if tag == OWN_STRATEGY_TAG else None
             if is_linear and self.independent_probabilities is not None and (noise is None or distances is EUCLIDEAN):
@@ -512,7 +520,7 @@ class BiasVarianceProbe:
                 weights = self.population.weights
                 updates = [
                     combine_new_and_stored_updates(
-                        compute_coefficients(rule, state, one, weights), one.clients, fresh, stale
+                        compute_client_update_coefficients(rule, state, one, weights), one.clients, fresh, stale
                     )
                     for one in cohorts
                 ]
@@ -578,7 +586,7 @@ class BiasVarianceProbe:
         ascending order. By default, all clients train.
         """
         clients = np.arange(self.population.num_clients) if clients is None else clients
-        count, ids = len(clients), dict(group_by_node(clients, grid.num_nodes))
+        count, ids = len(clients), dict(group_clients_by_node(clients, grid.num_nodes))
         cohort, correction = Cohort(round, clients), self.rule.get_correction()
         order = self.rule.build_instructions(rule_state, cohort)
         if correction is not None:

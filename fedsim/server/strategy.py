@@ -21,7 +21,11 @@ from fedsim.backends import records
 from fedsim.backends.grid import NodeGrid, RoundWork
 from fedsim.core import ClusterLostError, Cohort, Layout, Population, Reply, Rule, Task
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL_OFFSET, ClientInstructions
-from fedsim.core.coefficients import Coefficients, compute_coefficients, replace_array_in_state
+from fedsim.core.coefficients import (
+    ClientUpdateCoefficients,
+    compute_client_update_coefficients,
+    replace_array_in_state,
+)
 from fedsim.core.contracts import Ids, LinearSum, Parameters, RuleState, SumRequest, Sums, Vector
 from fedsim.core.messages import BUFFERS
 from fedsim.core.state_serialization import flatten_state
@@ -31,8 +35,8 @@ from fedsim.core.sums import (
     DELTA,
     SumPlan,
     combine_node_replies,
-    group_by_node,
-    plan_sums,
+    group_clients_by_node,
+    plan_requested_update_sums,
     select_request_for_node,
     sum_statistics_exactly,
 )
@@ -114,7 +118,7 @@ class RuleStrategy(ServerStrategy):
 
     @property
     def _should_average_model_buffers(self) -> bool:
-        return self.layout is not None and self.layout.buffers.writable_size > 0
+        return self.layout is not None and self.layout.buffers.num_writable_elements > 0
 
     def initialize_state(self, params: Parameters) -> ServerState:
         """Initialize and return the server's state before round 1, with `params` as the global model."""
@@ -137,7 +141,9 @@ class RuleStrategy(ServerStrategy):
             return None
         return compute_rescaling_factors(self.learning_rates, state.stored_in_round, round)
 
-    def list_client_state_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
+    def list_means_of_stored_client_vectors(
+        self, state: ServerState, round: int
+    ) -> Iterator[tuple[str, Vector, Vector]]:
         """Yield the means of per-client vectors that the server updates incrementally, as (name, mean, weights).
 
         Examples are FedVARP's mean of the clients' stored updates and SCAFFOLD's mean control variate.
@@ -212,7 +218,7 @@ class RuleStrategy(ServerStrategy):
             requests = {
                 name: request.rescale_stored_updates(scale, cohort.clients) for name, request in requests.items()
             }
-        sum_plan = plan_sums(
+        sum_plan = plan_requested_update_sums(
             requests, len(cohort), rounds_stored=self.has_rounded_memories, needs_cohort_sum=self.measures_variance
         )
         if self._should_average_model_buffers:
@@ -220,7 +226,9 @@ class RuleStrategy(ServerStrategy):
             sum_plan = replace(sum_plan, requests={**sum_plan.requests, BUFFERS: mean})
         order = self.build_client_instructions(state, cohort)
         if self.lora is not None:
-            sum_plan = replace(sum_plan, requests={**sum_plan.requests, **self.lora.build_client_update_requests()})
+            sum_plan = replace(
+                sum_plan, requests={**sum_plan.requests, **self.lora.request_individual_client_updates()}
+            )
             order = order.merge(self.lora.build_instructions(cohort, scale))
         everywhere = sum_plan.needs_reply_from_every_node
         if order is not NO_INSTRUCTIONS:
@@ -235,7 +243,7 @@ class RuleStrategy(ServerStrategy):
             if self.trains_offline
             else {}
         )
-        for node, positions in group_by_node(
+        for node, positions in group_clients_by_node(
             clients, self.num_nodes, include_empty=everywhere or bool(receivers or offline)
         ):
             if not (len(positions) or everywhere or node in receivers or node in offline):
@@ -270,7 +278,7 @@ class RuleStrategy(ServerStrategy):
         return self._group_clients_by_node(self.client_ids[self.rule.select_model_receivers(state.rule, round)])
 
     def _group_clients_by_node(self, clients: Ids) -> dict[int, Ids]:
-        return {node: clients[positions] for node, positions in group_by_node(clients, self.num_nodes)}
+        return {node: clients[positions] for node, positions in group_clients_by_node(clients, self.num_nodes)}
 
     def _choose_cohort(self, round: int) -> Cohort:
         """Return the clients that are asked to send an update in a round."""
@@ -357,7 +365,7 @@ class RuleStrategy(ServerStrategy):
         state = state or self.state
         assert state is not None, "`initialize_state` must be called first"
         one_client = Cohort(round, np.zeros(1, np.int64))  # The size is the same for every client.
-        sum_plan = plan_sums(
+        sum_plan = plan_requested_update_sums(
             self._build_sum_requests(state, one_client),
             1,
             rounds_stored=self.has_rounded_memories,
@@ -391,11 +399,11 @@ class RuleStrategy(ServerStrategy):
         if self.layout is None or not self._should_average_model_buffers or total_weight == 0.0:
             return state
         params = state.params.copy()
-        first, writable = self.layout.size, self.layout.buffers.writable_size
+        first, writable = self.layout.size, self.layout.buffers.num_writable_elements
         params[first : first + writable] = sums[BUFFERS][:writable] / total_weight
         return replace(state, params=params)
 
-    def _compute_client_coefficients(self, before: ServerState, cohort: Cohort) -> Coefficients | None:
+    def _compute_client_coefficients(self, before: ServerState, cohort: Cohort) -> ClientUpdateCoefficients | None:
         """Return the weight of each client's new and stored update in the server's update of a round.
 
         Return None if the aggregation rule is not linear in the clients' updates.
@@ -403,7 +411,7 @@ class RuleStrategy(ServerStrategy):
         if not self.rule.linear or (self.correction is not None and not self.correction.linear):
             return None
         try:
-            coefficients = compute_coefficients(self.rule, before.rule, cohort, self.population.weights)
+            coefficients = compute_client_update_coefficients(self.rule, before.rule, cohort, self.population.weights)
         except PluginError as error:
             advice = (
                 "fedsim called the rule with unit vectors to find its coefficients. If the rule is not linear (for "

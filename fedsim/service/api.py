@@ -13,7 +13,7 @@ from fastapi.sse import EventSourceResponse, ServerSentEvent
 
 from fedsim.analysis import per_client
 from fedsim.analysis.participation import compute_participation_grid, summarize_client_participation
-from fedsim.analysis.run_grouping import RunDescription, find_distinguishing_settings
+from fedsim.analysis.run_grouping import RunGroupingMetadata, find_distinguishing_settings
 from fedsim.metrics.csv_text import escape_spreadsheet_formula
 from fedsim.metrics.event_json import to_json_types
 from fedsim.service import event_streams, run_comparison
@@ -298,8 +298,8 @@ def _add_live_update_routes(router: APIRouter, state: ServiceState) -> None:
             yield event
 
 
-def _build_run_description(details: dict[str, Any]) -> RunDescription:
-    return RunDescription(
+def _build_run_description(details: dict[str, Any]) -> RunGroupingMetadata:
+    return RunGroupingMetadata(
         details["id"],
         details["name"],
         details["strategy"],

@@ -73,7 +73,7 @@ def _add_monitoring_routes(app: FastAPI, store: Store) -> None:
     @app.get("/healthz", responses=COMMON_ERRORS)
     def health() -> dict[str, str]:
         """Return the status `ok` if the results database responds."""
-        queries.read_run_list_fingerprint(store)
+        queries.read_run_list_change_marker(store)
         return {"status": "ok"}
 
     @app.get(

@@ -22,7 +22,7 @@ DASHBOARD_FILES = (
 
 
 @dataclass(frozen=True)
-class Asset:
+class DashboardStaticFile:
     """One static file of the dashboard."""
 
     package: str
@@ -59,7 +59,7 @@ class Asset:
 
 
 @dataclass(frozen=True)
-class MetricNamesScript(Asset):
+class MetricNamesJavaScriptFile(DashboardStaticFile):
     """A generated JavaScript module with the display names of the registered metrics."""
 
     @cached_property
@@ -69,9 +69,9 @@ class MetricNamesScript(Asset):
         return f"export const TITLES = {json.dumps(titles)};\n".encode()
 
 
-ASSETS = {name: Asset("fedsim.service", f"static/{name}") for name in DASHBOARD_FILES} | {
-    "words.js": MetricNamesScript("fedsim.metrics", "words.js"),
-    "look.css": Asset("fedsim.analysis", "page/look.css"),
-    "plotly.min.js": Asset("plotly", "package_data/plotly.min.js"),
+ASSETS = {name: DashboardStaticFile("fedsim.service", f"static/{name}") for name in DASHBOARD_FILES} | {
+    "words.js": MetricNamesJavaScriptFile("fedsim.metrics", "words.js"),
+    "look.css": DashboardStaticFile("fedsim.analysis", "page/look.css"),
+    "plotly.min.js": DashboardStaticFile("plotly", "package_data/plotly.min.js"),
 }
 """All files that are served, by their name under /static/."""

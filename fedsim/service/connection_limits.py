@@ -20,7 +20,7 @@ def compute_connection_limit() -> int:
     return max(8, min(1_000, get_open_file_limit(2_000) // 2))
 
 
-class TimeoutProtocol(H11Protocol):
+class RequestTimeoutHttpProtocol(H11Protocol):
     """An HTTP connection to the dashboard's server that is closed if the client sends no request in time.
 
     The class also limits the number of connections. Connections that have not sent a request may use half of the
@@ -40,12 +40,14 @@ class TimeoutProtocol(H11Protocol):
         """
         super().connection_made(transport)
         self._start_request_timeout()
-        connections = [connection for connection in self.connections if isinstance(connection, TimeoutProtocol)]
+        connections = [
+            connection for connection in self.connections if isinstance(connection, RequestTimeoutHttpProtocol)
+        ]
         same_peer = [connection for connection in connections if connection._client_address == self._client_address]
         # Never empty, because the new connection is waiting.
         waiting = sorted(
             (connection for connection in connections if connection._is_waiting_for_request),
-            key=TimeoutProtocol._get_request_deadline,
+            key=RequestTimeoutHttpProtocol._get_request_deadline,
         )
         limit = compute_connection_limit()
         if len(waiting) > limit // 2:

@@ -111,7 +111,7 @@ async def stream_run_list_changes(
     before: tuple[int, float, int] | None = None
     while not closing():
         try:
-            now = await run_sync(queries.read_run_list_fingerprint, store)
+            now = await run_sync(queries.read_run_list_change_marker, store)
             if now != before:
                 yield _build_server_sent_event("changed", {"runs": now[0]})
             before = now

@@ -7,7 +7,7 @@ import socket
 import uvicorn
 from fastapi import FastAPI
 
-from fedsim.service.connection_limits import MAX_HEADER_BYTES, TimeoutProtocol, compute_connection_limit
+from fedsim.service.connection_limits import MAX_HEADER_BYTES, RequestTimeoutHttpProtocol, compute_connection_limit
 
 BACKLOG = 2048
 
@@ -24,7 +24,7 @@ class Server(uvicorn.Server):
             log_level="warning",
             access_log=False,
             server_header=False,
-            http=TimeoutProtocol,
+            http=RequestTimeoutHttpProtocol,
             h11_max_incomplete_event_size=MAX_HEADER_BYTES,
             timeout_keep_alive=5,
             limit_concurrency=compute_connection_limit(),

@@ -13,10 +13,10 @@ from fedsim.analysis.paired_statistics import (
     CONFIDENCE_LEVEL,
     ConfidenceInterval,
     adjust_p_values_by_holm,
+    compute_t_confidence_interval,
     paired_difference,
-    t_interval,
 )
-from fedsim.analysis.run_grouping import RunDescription, SameScenarioRunGroup, group_runs_by_scenario
+from fedsim.analysis.run_grouping import RunGroupingMetadata, SameScenarioRunGroup, group_runs_by_scenario
 from fedsim.metrics.registry import get_metric_bounds
 from fedsim.service.downsampling import select_downsampled_indices
 from fedsim.store.database import Store
@@ -37,7 +37,7 @@ Vector = npt.NDArray[np.float64]
 
 
 def build_comparison_data(
-    store: Store, runs: Sequence[RunDescription], metric: str, axis: Axis, points: int
+    store: Store, runs: Sequence[RunGroupingMetadata], metric: str, axis: Axis, points: int
 ) -> dict[str, Any]:
     """Return the data with which the dashboard compares runs on one metric: curves, confidence bands and a table.
 
@@ -69,7 +69,7 @@ def build_comparison_data(
 
 
 def _build_run_metric_curve(
-    description: RunDescription,
+    description: RunGroupingMetadata,
     group: SameScenarioRunGroup,
     series: Mapping[RunMetricKey, Series],
     metric: str,
@@ -165,7 +165,7 @@ def _build_comparison_table(
     for index, (group, values) in enumerate(zip(grouped, final_values, strict=True)):
         row: dict[str, Any] = {
             "label": group.label,
-            "value": _serialize_confidence_interval(t_interval(list(values.values()))),
+            "value": _serialize_confidence_interval(compute_t_confidence_interval(list(values.values()))),
         }
         if index:
             difference = differences[index - 1]
@@ -173,7 +173,7 @@ def _build_comparison_table(
                 **_serialize_confidence_interval(difference),
                 "p_value": finite_or_none(difference.p_value),
                 "p_holm": finite_or_none(adjusted[index - 1]),
-                "verdict": difference.significant_direction,
+                "verdict": difference.sign_if_significant,
             }
         rows.append(row)
     return rows

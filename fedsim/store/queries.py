@@ -74,7 +74,7 @@ def read_run_status(store: Store, run: str) -> tuple[str, int, float] | None:
     return None if row is None else (row[0], row[1], row[2])
 
 
-def read_run_list_fingerprint(store: Store) -> tuple[int, float, int]:
+def read_run_list_change_marker(store: Store) -> tuple[int, float, int]:
     """Return a few numbers that change whenever any run in the database starts, completes a round or ends.
 
     The dashboard's server polls them to find out when the list of runs needs a refresh.

@@ -16,7 +16,7 @@ from fedsim.metrics.events import Event, RunStarted
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.spooled import SpoolingSink
 from fedsim.metrics.sinks.tracking import check_tracker_before_training
-from fedsim.metrics.spool import Spool
+from fedsim.metrics.spool import UndeliveredEventFile
 from fedsim.store.database import Store
 from fedsim.store.engines import check_database_setup
 
@@ -119,14 +119,14 @@ def _get_shared_database_connection(url: URL, busy_s: float) -> _SharedDatabaseC
     return _SharedDatabaseConnection(url, busy_s)
 
 
-class SpoolOnlySink(Sink):
+class LocalBufferFileSink(Sink):
     """Saves a run's metric events in a local file instead of writing them to the results database.
 
     The events are delivered later, once the run folder has been moved to the database's machine.
     """
 
     def __init__(self, address: str | Path, spool: str | Path) -> None:
-        self._spool = Spool(spool, hide_password(parse_store_address(address)))
+        self._spool = UndeliveredEventFile(spool, hide_password(parse_store_address(address)))
 
     def write(self, events: Sequence[Event]) -> None:
         """Append a run's metric events to the local buffer file for later delivery, and flush the file to disk."""
@@ -142,7 +142,7 @@ def write_spool_file_to_database(spool: str | Path, store: Store | str | Path) -
 
     Raises BlockingIOError if the run that owns the spool is still running. Errors of the store are passed on.
     """
-    buffered = Spool(spool)
+    buffered = UndeliveredEventFile(spool)
     if not buffered.has_undelivered_events:
         return 0
     opened = store if isinstance(store, Store) else Store(store)
@@ -157,7 +157,7 @@ def write_spool_file_to_database(spool: str | Path, store: Store | str | Path) -
 def write_spool_file_to_its_database(spool: str | Path) -> None:
     """Write a file of undelivered events to the SQLite database named in its header. On any error, keep the file."""
     try:
-        url = parse_store_address(Spool(spool).read_target_address())
+        url = parse_store_address(UndeliveredEventFile(spool).read_target_address())
         if get_sqlite_file(url) is not None:
             write_spool_file_to_database(spool, str(get_sqlite_file(url)))
     except Exception as error:  # for example, a running process has the spool open

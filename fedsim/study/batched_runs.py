@@ -12,22 +12,22 @@ from time import perf_counter
 from fedsim.analysis.run_result import RunResult
 from fedsim.backends.grid import CollectedReplies
 from fedsim.backends.serial import SerialGrid
-from fedsim.clients.kernels.lane_batching import Lane, LaneBatcher
-from fedsim.clients.node import PreparedTrainingTask, collect_lanes_of_tasks, finish_training_tasks
+from fedsim.clients.kernels.lane_batching import Lane, MultiLaneTrainer
+from fedsim.clients.node import PreparedTrainingTask, collect_lanes_to_train_together, finish_training_tasks
 from fedsim.engine.round.suspendable_run import PendingRound, Suspendable
 from fedsim.system.signals import Stopped
 
 ResumeRun = Callable[[], PendingRound]
 
 
-class BatchedRuns:
+class JointRunTrainer:
     """Executes several runs round by round in one process, and trains the clients of all runs in shared batches."""
 
     def __init__(self, on_result: Callable[[int, RunResult], None]) -> None:
         self._runs: dict[int, Suspendable[RunResult]] = {}
         self._on_result = on_result
         self._waiting: dict[int, PendingRound] = {}
-        self._batcher = LaneBatcher()
+        self._batcher = MultiLaneTrainer()
 
     def run_all(self, queue: deque[tuple[int, Suspendable[RunResult]]], budget_bytes: int) -> int:
         """Train as many queued runs together as fit in the RAM budget, to their end. Return their RAM use in bytes."""
@@ -80,7 +80,7 @@ class BatchedRuns:
                 self._record_run_failure(number, error)
                 continue
             first_lane[number] = len(lanes)
-            lanes += collect_lanes_of_tasks(tasks[number])
+            lanes += collect_lanes_to_train_together(tasks[number])
         results, collected = self._batcher.train(lanes), dict[int, CollectedReplies]()
         for number, offset in first_lane.items():
             pending, began, waited = self._waiting[number], perf_counter(), results.seconds
@@ -90,7 +90,7 @@ class BatchedRuns:
                     # Training happens lazily in `finish_training_tasks`, so the runs split that time.
                     own_seconds = perf_counter() - began - (results.seconds - waited)
                     seconds = own_seconds + results.get_training_seconds(
-                        range(offset, offset + len(collect_lanes_of_tasks(tasks[number])))
+                        range(offset, offset + len(collect_lanes_to_train_together(tasks[number])))
                     )
                     collected[number] = CollectedReplies(replies, {"serial": seconds}, seconds)
                 else:

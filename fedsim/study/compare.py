@@ -22,7 +22,7 @@ from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_map
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.study.run_execution import (
     PlannedRun,
-    SequentialRunner,
+    SequentialScenarioRunner,
     estimate_max_worker_processes,
     explain_why_runs_are_repeated,
     hash_scenario_sections,
@@ -30,7 +30,7 @@ from fedsim.study.run_execution import (
     split_finished_and_pending_runs,
 )
 from fedsim.study.search.objective import check_metric_is_reported
-from fedsim.study.search.tuning import TuningRequest, build_tuning_grid, run_grid_search
+from fedsim.study.search.tuning import HyperparameterTuningOptions, build_tuning_grid, run_grid_search
 from fedsim.study.seeds import resolve_seeds
 from fedsim.study.strategy_lists import (
     find_explicitly_set_keys,
@@ -53,7 +53,7 @@ def compare(
     target: TargetMetricValue | None = None,
     last: int = 1,
     extra_metrics: Sequence[str] = (),
-    tune: TuningRequest | None = None,
+    tune: HyperparameterTuningOptions | None = None,
     overwrite: bool = False,
     parallel: int | None = None,
     lanes: bool = True,
@@ -123,7 +123,7 @@ def compare(
     signals = signals or get_stop_signals()
     with (
         folder_lock as folder,
-        SequentialRunner(signals, estimate_max_worker_processes(list(scenarios.values()))) as runner,
+        SequentialScenarioRunner(signals, estimate_max_worker_processes(list(scenarios.values()))) as runner,
     ):
         tuning = None
         if grid is not None:
@@ -207,10 +207,10 @@ def _plan_runs(
     ]
 
 
-def parse_target(text: str) -> TargetMetricValue:
+def parse_target_metric_value(text: str) -> TargetMetricValue:
     """Parse the option `--target METRIC=VALUE`, which sets a metric value that the compared runs should reach.
 
-    >>> parse_target("test_accuracy=0.9").value
+    >>> parse_target_metric_value("test_accuracy=0.9").value
     0.9
     """
     metric, equals, value = text.partition("=")
@@ -311,7 +311,7 @@ def _build_compared_scenarios(scenario: Scenario, rules: Mapping[str, Any]) -> d
 
 
 def _validate_scenarios_with_data(
-    runner: SequentialRunner,
+    runner: SequentialScenarioRunner,
     seed: int,
     scenarios: Mapping[str, Scenario],
     input_hashes: Mapping[str, Sequence[HashedInputFile]],

@@ -28,7 +28,7 @@ from fedsim.conformance import (
     Verdict,
 )
 from fedsim.conformance.flower import FLOWER_CHECKS, silenced_flower_log
-from fedsim.conformance.local_training import TrainingFixture, TrainingResult
+from fedsim.conformance.local_training import LocalTrainingCheckSetup, TrainingResult
 from fedsim.conformance.simulator import build_not_applicable_verdict, describe_check, set_check_name
 from fedsim.core import FedsimError, Rule, ScenarioError
 from fedsim.core.training_method import BuiltInTraining
@@ -36,7 +36,7 @@ from fedsim.core.training_method import get_catalog as works
 from fedsim.participation.plugin import EXTENSION_POINT as PROCESSES
 from fedsim.plugins.errors import InvalidPluginError, format_error
 from fedsim.plugins.extension_point import ExtensionPoint
-from fedsim.plugins.reference import PluginRef, resolve_reference
+from fedsim.plugins.reference import PluginRef, load_plugin_from_reference
 from fedsim.plugins.training_method import EXTENSION_POINT as WORK
 from fedsim.scenario import Scenario, from_dict, parse_yaml_text
 from fedsim.scenario.error_messages import did_you_mean
@@ -75,7 +75,7 @@ TRAINING_TEST_SCENARIO: dict[str, Any] = {
 
 
 @dataclass(frozen=True)
-class CheckOutcome:
+class ConformanceCheckOutcome:
     """The result of one conformance check that `fedsim check` ran on a strategy or another component.
 
     `law` is the check's name, and `says` is the property that it tests. `outcome` is "holds", "fails" or "does not
@@ -89,12 +89,12 @@ class CheckOutcome:
 
 
 @dataclass(frozen=True)
-class CheckReport:
+class ConformanceReport:
     """The result of `fedsim check`: the checked component (`what`), its kind, and the outcome of each check."""
 
     what: str
     kind: str
-    rows: tuple[CheckOutcome, ...]
+    rows: tuple[ConformanceCheckOutcome, ...]
 
     @property
     def failed(self) -> tuple[str, ...]:
@@ -106,7 +106,7 @@ class CheckReport:
         return json.dumps(asdict(self) | {"failed": self.failed}, indent=2)
 
 
-def check(text: str, folder: str | None = None) -> CheckReport:
+def check(text: str, folder: str | None = None) -> ConformanceReport:
     """Run the conformance checks on a strategy or other component, such as `./rule.py:Fading` or `fedstale:beta=0.3`.
 
     File paths in `text` are relative to `folder`, which defaults to the working directory.
@@ -122,7 +122,7 @@ def check(text: str, folder: str | None = None) -> CheckReport:
     ((name, option_texts),) = parsed
     options = {key: parse_yaml_text(value) for key, value in option_texts.items()}
     kind, subject, checks = _find_plugin_and_conformance_checks(name, options, folder)
-    return CheckReport(text, kind, tuple(_run_conformance_checks(checks, subject)))
+    return ConformanceReport(text, kind, tuple(_run_conformance_checks(checks, subject)))
 
 
 def _find_plugin_and_conformance_checks(
@@ -194,7 +194,7 @@ def _find_plugin_category(name: str, folder: str) -> ExtensionPoint | PluginRef:
             )
         name = f"flwr.serverapp.strategy:{name}"
     try:
-        plugin_ref = resolve_reference(name, folder, RULES.group)
+        plugin_ref = load_plugin_from_reference(name, folder, RULES.group)
     except InvalidPluginError as error:
         raise ScenarioError(f"{name}: {error}") from error
     target = plugin_ref.target
@@ -257,7 +257,7 @@ def _choose_test_scenario(block: Mapping[str, Any], folder: str) -> Scenario:
     raise min(errors, key=lambda error: len(error.problems) or 1)
 
 
-def _build_inputs_to_check_local_training(scenario: Scenario) -> TrainingFixture:
+def _build_inputs_to_check_local_training(scenario: Scenario) -> LocalTrainingCheckSetup:
     """Return the objects that the conformance checks need to test a user's custom training loop."""
     from fedsim.clients.custom.client_states import deserialize_state, serialize_state
     from fedsim.clients.custom.kernel import CustomTrainingInputs
@@ -287,7 +287,7 @@ def _build_inputs_to_check_local_training(scenario: Scenario) -> TrainingFixture
 
         return train
 
-    return TrainingFixture(
+    return LocalTrainingCheckSetup(
         create_train_function,
         trainer().layout.size,
         lambda state: serialize_state(deserialize_state(state)),
@@ -316,7 +316,7 @@ def bind_scenario_to_check(run_check: Callable[[Scenario, Any], Verdict], scenar
     return update_wrapper(partial(run_check, scenario), run_check)
 
 
-def _run_conformance_checks(checks: Sequence[Check], subject: Any) -> Iterator[CheckOutcome]:
+def _run_conformance_checks(checks: Sequence[Check], subject: Any) -> Iterator[ConformanceCheckOutcome]:
     """Run the conformance checks of `fedsim check` on a strategy or other plugin, and yield the outcome of each.
 
     If the plugin raises an exception, that check fails. Later checks that hit the same exception are reported as "does
@@ -336,7 +336,7 @@ def _run_conformance_checks(checks: Sequence[Check], subject: Any) -> Iterator[C
         except Exception as error:
             verdict = _build_failed_check_result(name, format_error(error), failures)
         outcome = ("holds" if verdict.holds else "fails") if verdict.applies else "does not apply"
-        yield CheckOutcome(name, text, outcome, verdict.observed)
+        yield ConformanceCheckOutcome(name, text, outcome, verdict.observed)
 
 
 def _build_failed_check_result(name: str, text: str, failures: set[str]) -> Verdict:

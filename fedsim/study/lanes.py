@@ -129,9 +129,9 @@ def execute_runs_in_shared_batches(runs: Mapping[int, Suspendable[RunResult]], o
     Stopped : a signal arrived. All started runs have been saved.
     """
     # Imported here, because it loads torch, which a process that only dispatches runs does not need.
-    from fedsim.study.batched_runs import BatchedRuns
+    from fedsim.study.batched_runs import JointRunTrainer
 
     queue = deque(runs.items())
     while queue:
         _GARBAGE.collect_if_above_byte_limit(MEMORY_BUDGET_BYTES // 4)
-        _GARBAGE.nbytes += BatchedRuns(on_result).run_all(queue, MEMORY_BUDGET_BYTES)
+        _GARBAGE.nbytes += JointRunTrainer(on_result).run_all(queue, MEMORY_BUDGET_BYTES)

@@ -24,7 +24,7 @@ from fedsim.analysis.phase.cells import (
     find_cells_where_winner_changes,
 )
 from fedsim.analysis.phase.files import write_phase_diagram_files
-from fedsim.analysis.phase.map import BestStrategyPredictionCheck, PhaseMap
+from fedsim.analysis.phase.map import PhaseMap, PredictedWinnerTest
 from fedsim.analysis.phase.picture import format_axis_value
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import DiskError, Problem, ScenarioError
@@ -39,7 +39,7 @@ from fedsim.server.probe import build_strategy_labels
 from fedsim.store.schema import StoreError
 from fedsim.store.sink import write_spool_file_to_database
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.study.phase_diagram_axes import undo_integer_rounding_of_axis
+from fedsim.study.phase_diagram_axes import restore_fractional_axis_values
 from fedsim.study.run_execution import PlannedRun, compute_run_hash, lock_study_folder, split_finished_and_pending_runs
 from fedsim.study.strategy_lists import (
     StrategySpecs,
@@ -161,7 +161,7 @@ def phase(
         )
     if x.key == y.key:
         raise ScenarioError(f"--y: {x.key} is already used by --x; choose another key")
-    x, y = undo_integer_rounding_of_axis(x, scenario), undo_integer_rounding_of_axis(y, scenario)
+    x, y = restore_fractional_axis_values(x, scenario), restore_fractional_axis_values(y, scenario)
     rules = _label_strategies_by_differing_option(get_compared_methods_by_label(scenario))
     positions = [(column, row) for row in range(len(y.values)) for column in range(len(x.values))]
     settings = _build_grid_cell_scenarios(scenario, x, y, positions, tuple(rules.values()), probes)
@@ -336,7 +336,7 @@ def _train_to_confirm_best_strategies(
     settings: Mapping[tuple[int, int], Scenario],
     rules: Mapping[str, Any],
     seeds: Sequence[int],
-) -> tuple[list[BestStrategyPredictionCheck], list[RunResult]]:
+) -> tuple[list[PredictedWinnerTest], list[RunResult]]:
     """Test the predicted best strategy by training, in the grid cells whose neighbor has a different best strategy.
 
     Each such cell runs both strategies, and a reference with full participation.
@@ -371,7 +371,7 @@ def _train_to_confirm_best_strategies(
             distances.append(np.array([float(((a - b) ** 2).sum()) for a, b in zip(models, targets, strict=True)]))
             losses.append(np.array([float(results[key].final.get("test_loss", np.nan)) for key in keys]))
         validations.append(
-            BestStrategyPredictionCheck(cell, better, other, (distances[0], distances[1]), (losses[0], losses[1]))
+            PredictedWinnerTest(cell, better, other, (distances[0], distances[1]), (losses[0], losses[1]))
         )
     return validations, list(results.values())
 

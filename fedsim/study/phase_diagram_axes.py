@@ -112,7 +112,7 @@ def _parse_axis_range(option: str, key: str, text: str, count: int) -> PhaseDiag
     return _build_axis_from_values(option, key, fractional, is_logarithmic)
 
 
-def undo_integer_rounding_of_axis(axis: PhaseDiagramAxis, scenario: Scenario) -> PhaseDiagramAxis:
+def restore_fractional_axis_values(axis: PhaseDiagramAxis, scenario: Scenario) -> PhaseDiagramAxis:
     """Restore fractional values on a grid axis that was rounded to integers, if its hyperparameter accepts fractions.
 
     The parser rounds the values of any range with integer ends, such as `0..1`, because it does not know the

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.cards.files import read_card_json, write_card_files
+from fedsim.analysis.cards.files import read_card_json, write_paper_reproduction_files
 from fedsim.analysis.cards.result import PaperReproductionResult
 from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue
 from fedsim.core import Problem, ScenarioError
@@ -46,7 +46,7 @@ def list_builtin_cards() -> dict[str, Path]:
     return {path.stem: path for path in sorted(folder.glob("*.yaml"))}
 
 
-def find_card(name_or_path: str) -> Path:
+def find_paper_reproduction_card(name_or_path: str) -> Path:
     """Return the file of a paper reproduction (card), given a built-in card's name or a file path."""
     path = Path(name_or_path)
     if path.suffix in (".yaml", ".yml") or os.path.isfile(path):
@@ -58,7 +58,7 @@ def find_card(name_or_path: str) -> Path:
     return known[name_or_path]
 
 
-def read_card(name_or_path: str, overrides: Overrides = (), *, quick: bool = False) -> Scenario:
+def load_paper_reproduction_card(name_or_path: str, overrides: Overrides = (), *, quick: bool = False) -> Scenario:
     """Load the scenario of a paper reproduction (card), or its short version for `--quick`, and apply overrides.
 
     Both versions are validated. In a built-in card, relative input paths start at the working directory.
@@ -67,7 +67,7 @@ def read_card(name_or_path: str, overrides: Overrides = (), *, quick: bool = Fal
     ------
     ScenarioError : the card is invalid, or a claim names an unknown strategy or a round that is not evaluated.
     """
-    path = find_card(name_or_path)
+    path = find_paper_reproduction_card(name_or_path)
     try:
         return _load_validated_card(path, overrides, quick)
     except ScenarioError as error:
@@ -194,8 +194,8 @@ def reproduce(
     ScenarioError : the card is invalid, or its data is missing.
     Stopped : the study was interrupted.
     """
-    scenario = read_card(name_or_path, overrides, quick=quick)
-    card, name = _get_scenario_card(scenario), find_card(name_or_path).stem
+    scenario = load_paper_reproduction_card(name_or_path, overrides, quick=quick)
+    card, name = _get_scenario_card(scenario), find_paper_reproduction_card(name_or_path).stem
     folder = Path(out) if out is not None else Path("runs") / "cards" / (f"{name}-quick" if quick else name)
     seed_list = resolve_seeds(card.seeds if seeds is None else seeds, scenario.seed)
     earlier_hours, began = _read_previous_running_hours(folder), monotonic()
@@ -230,7 +230,7 @@ def reproduce(
         hours=reused_hours + training_s / 3600,
         cores=min(parallel or 10**6, count_usable_cores()),
     )
-    write_card_files(result)
+    write_paper_reproduction_files(result)
     return result
 
 
@@ -257,16 +257,16 @@ def hash_data_by_seed(scenario: Scenario, comparison: Comparison) -> dict[str, s
     }
     hashes = {}
     for seed in comparison.seeds:
-        hashes[str(seed)] = data_sha256(scenario.data.load(seed, scenario.folder))
+        hashes[str(seed)] = compute_dataset_sha256(scenario.data.load(seed, scenario.folder))
         for label, variant in with_own_data.items():
-            hashes[f"{label} {seed}"] = data_sha256(variant.data.load(seed, variant.folder))
+            hashes[f"{label} {seed}"] = compute_dataset_sha256(variant.data.load(seed, variant.folder))
     return hashes
 
 
-def data_sha256(data: Any) -> str:
+def compute_dataset_sha256(data: Any) -> str:
     """Return the SHA-256 of all named arrays in a dataset: features, targets and the partition.
 
-    >>> data_sha256([np.zeros(2)]) == data_sha256([np.zeros(2)]) != data_sha256([np.zeros(3)])
+    >>> compute_dataset_sha256([np.zeros(2)]) == compute_dataset_sha256([np.zeros(2)]) != compute_dataset_sha256([np.zeros(3)])
     True
     """
     digest = sha256()

@@ -18,8 +18,8 @@ from fedsim.engine.run.run import execute_run
 from fedsim.metrics import Evaluated, Event, MetricsConfig, RoundDone
 from fedsim.metrics.peak_rss import peak_rss_bytes
 from fedsim.metrics.sinks.base import Sink
-from fedsim.participation.buffered.schedule_lookahead import ArrivalSummary, summarize_arrivals
-from fedsim.participation.schedules.statistics import summarize_process
+from fedsim.participation.buffered.schedule_lookahead import AsyncScheduleSummary, summarize_async_schedule
+from fedsim.participation.schedules.statistics import summarize_participation_process
 from fedsim.scenario import EvaluationConfig, RayEngine, Scenario, ValueWithSource, get_value_sources
 from fedsim.strategies.gossip import Gossip
 from fedsim.system.process_resources import read_free_ram, read_free_shared_memory
@@ -31,7 +31,7 @@ BYTES_PER_METRIC_VALUE, METRIC_VALUES_PER_ROUND = 60, 27
 
 
 @dataclass(frozen=True)
-class CohortSizes:
+class CohortSizeEstimate:
     """How many clients take part per round: the expected number, the observed range, and how often none does."""
 
     expected: float
@@ -70,13 +70,13 @@ class TrialRunTimings:
 
 
 @dataclass(frozen=True)
-class RunEstimate:
+class RunResourceEstimate:
     """The result of `fedsim plan`: a run's estimated cohort sizes, memory, disk space and duration."""
 
     scenario: Scenario
     num_clients: int
     num_parameters: int
-    cohorts: CohortSizes
+    cohorts: CohortSizeEstimate
     requirements: tuple[ResourceRequirement, ...]
     free_bytes: Mapping[str, int]
     timings: TrialRunTimings | None = None
@@ -127,7 +127,7 @@ class RunEstimate:
             raise CapacityError("\n".join(["this run does not fit on this machine", *lines, advice]))
 
 
-def estimate_run_resources(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
+def estimate_run_resources(scenario: Scenario, *, probe_rounds: int = 5) -> RunResourceEstimate:
     """Estimate the memory, disk space and time that a run of a scenario needs, for `fedsim plan`.
 
     To estimate the time, fedsim trains `probe_rounds` rounds in a temporary folder. This is skipped if `probe_rounds`
@@ -144,7 +144,7 @@ def estimate_run_resources(scenario: Scenario, *, probe_rounds: int = 5) -> RunE
         # Ray's object store takes 30% of RAM, limited by the available shared memory.
         free["object store"] = min(read_free_shared_memory(), int(0.3 * free["ram"]))
     cohorts = estimate_cohort_sizes(experiment)
-    estimate = RunEstimate(
+    estimate = RunResourceEstimate(
         scenario=scenario,
         num_clients=experiment.population.num_clients,
         num_parameters=experiment.trainer.layout.size,
@@ -158,17 +158,17 @@ def estimate_run_resources(scenario: Scenario, *, probe_rounds: int = 5) -> RunE
     return replace(estimate, timings=time_trial_rounds(experiment, probe_rounds)) if probe_rounds and fits else estimate
 
 
-def estimate_cohort_sizes(experiment: Experiment) -> CohortSizes:
+def estimate_cohort_sizes(experiment: Experiment) -> CohortSizeEstimate:
     """Estimate how many clients take part per round, ignoring clients that miss a deadline or crash."""
     rounds = min(experiment.scenario.rounds, SAMPLED_ROUNDS)
     if experiment.scenario.buffered_server is not None:
         sizes = _summarize_async_update_arrivals(experiment).buffer_sizes
-        return CohortSizes(
+        return CohortSizeEstimate(
             float(sizes.mean()), int(sizes.min()), int(sizes.max()), rounds, float((sizes == 0).mean()), False
         )
-    summary = summarize_process(experiment.process, rounds)
+    summary = summarize_participation_process(experiment.process, rounds)
     p = summary.probabilities
-    return CohortSizes(
+    return CohortSizeEstimate(
         expected=float(summary.cohort_sizes.mean() if p is None else p.sum()),
         smallest=int(summary.cohort_sizes.min()),
         largest=int(summary.cohort_sizes.max()),
@@ -180,10 +180,10 @@ def estimate_cohort_sizes(experiment: Experiment) -> CohortSizes:
     )
 
 
-def _summarize_async_update_arrivals(experiment: Experiment) -> ArrivalSummary:
+def _summarize_async_update_arrivals(experiment: Experiment) -> AsyncScheduleSummary:
     server = experiment.scenario.buffered_server
     assert server is not None
-    return summarize_arrivals(
+    return summarize_async_schedule(
         experiment.arrival_schedule, min(experiment.scenario.rounds, SAMPLED_ROUNDS), server.max_staleness
     )
 
@@ -194,14 +194,16 @@ def _list_async_training_ram_needs(experiment: Experiment) -> Iterator[ResourceR
         return
     summary, layout = _summarize_async_update_arrivals(experiment), experiment.trainer.layout
     sampled = f"at most, in the first {len(summary.buffer_sizes):,} steps"
-    note = f"{summary.max_model_versions:,} versions x {4 * layout.total_size:,} bytes {sampled}"
-    yield ResourceRequirement("model versions", summary.max_model_versions * 4 * layout.total_size, "ram", note)
+    note = f"{summary.max_model_versions:,} versions x {4 * layout.num_param_and_buffer_elements:,} bytes {sampled}"
+    yield ResourceRequirement(
+        "model versions", summary.max_model_versions * 4 * layout.num_param_and_buffer_elements, "ram", note
+    )
     if experiment.trainer.kernel_choice.lane_size > 1:
         note = f"{summary.max_jobs:,} jobs x {4 * layout.size:,} bytes {sampled}"
         yield ResourceRequirement("updates in flight", summary.max_jobs * 4 * layout.size, "ram", note)
 
 
-def list_memory_and_disk_needs(experiment: Experiment, cohorts: CohortSizes) -> Iterator[ResourceRequirement]:
+def list_memory_and_disk_needs(experiment: Experiment, cohorts: CohortSizeEstimate) -> Iterator[ResourceRequirement]:
     """Yield the memory and disk space that a run needs in addition to its loaded data, model and process."""
     scenario, population = experiment.scenario, experiment.population
     size, nodes, data = experiment.trainer.layout.size, experiment.num_nodes, experiment.data.nbytes

@@ -59,9 +59,9 @@ from fedsim.study.stored_runs import (
     UNHASHED_SECTIONS,
     find_study_from_older_release,
     list_stored_runs,
-    sort_runs_with_same_label_first,
+    sort_stored_runs_by_label_match,
 )
-from fedsim.system.files import atomic_write, check_path, remove_temporary_files, reporting_disk_errors
+from fedsim.system.files import atomic_write, check_path_is_valid, remove_temporary_files, reporting_disk_errors
 
 if TYPE_CHECKING:
     from fedsim.backends.ray.session import RaySession
@@ -141,7 +141,7 @@ def resolve_local_device(engine: Engine) -> str:
 
 
 @dataclass(frozen=True)
-class RunJob:
+class ExecutableRun:
     """One run of a comparison or sweep that is ready to execute, with its output folder.
 
     Attributes
@@ -161,12 +161,12 @@ class RunJob:
     final_folder: Path | None = None
 
     @classmethod
-    def from_planned_run(cls, planned: PlannedRun, folder: Path, *, overwrite: bool) -> RunJob:
+    def from_planned_run(cls, planned: PlannedRun, folder: Path, *, overwrite: bool) -> ExecutableRun:
         """Return the job that executes a planned run of a comparison or sweep in `folder`."""
         return cls(planned.scenario, folder, planned.inputs, overwrite, planned.cluster_address)
 
 
-JobsByIndex = dict[int, RunJob]
+JobsByIndex = dict[int, ExecutableRun]
 """The runs to execute, by their index in the comparison or sweep."""
 ResultCallback = Callable[[int, RunResult], None]
 
@@ -240,7 +240,7 @@ def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
     )
     for index in missing:
         same = (
-            run for run in sort_runs_with_same_label_first(unclaimed, plan[index]) if run.can_be_reused(plan[index])
+            run for run in sort_stored_runs_by_label_match(unclaimed, plan[index]) if run.can_be_reused(plan[index])
         )
         if (stored := next(same, None)) is not None:
             folders[index] = stored.folder
@@ -293,7 +293,7 @@ def split_finished_and_pending_runs(
         if not overwrite and (result := find_finished_run(folder, planned)) is not None:
             finished[index] = result
         else:
-            jobs[index] = RunJob.from_planned_run(planned, folder, overwrite=overwrite)
+            jobs[index] = ExecutableRun.from_planned_run(planned, folder, overwrite=overwrite)
     return finished, jobs
 
 
@@ -360,7 +360,7 @@ def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
     ScenarioError : the path is a file, a single run's folder, or a folder with unrelated contents.
     LockedError : another process is running a study there.
     """
-    path = Path("runs") / default if out is None else check_path(resolve_path(out), "--out")
+    path = Path("runs") / default if out is None else check_path_is_valid(resolve_path(out), "--out")
     if path.exists() and not path.is_dir():
         raise ScenarioError(f"--out {path}: is a file, not a folder; choose another path")
     if path.is_dir():
@@ -383,7 +383,7 @@ def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
         wait_for_folder_locks(
             path.glob(f"*/{LOCK_FILE}"), SHUTDOWN_TIMEOUT_S
         )  # Workers of a killed study may still be saving.
-        clean_up_study(path)
+        clean_up_after_killed_study(path)
         atomic_write(path / STUDY_METADATA_FILE, json.dumps({KEY: STUDY_FORMAT.version}).encode())
         with keep_ray_session_open():
             yield path
@@ -391,7 +391,7 @@ def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
         lock.release()
 
 
-def clean_up_study(path: Path) -> None:
+def clean_up_after_killed_study(path: Path) -> None:
     """Remove the temporary files of a killed comparison or sweep, and write its buffered metrics to the database."""
     remove_temporary_files(path)
     for spool in path.glob(f"*/{SPOOL_FILE}"):
@@ -401,7 +401,7 @@ def clean_up_study(path: Path) -> None:
         write_spool_file_to_its_database(spool)
 
 
-class SequentialRunner:
+class SequentialScenarioRunner:
     """Run scenarios one after another. Use as a context manager.
 
     All runs share one Ray session, which opens on first use. The last run's data is cached, so that consecutive runs
@@ -415,7 +415,7 @@ class SequentialRunner:
         self._session: tuple[str, RaySession] | None = None
         self._data: tuple[Any, ClientData] | None = None
 
-    def __enter__(self) -> SequentialRunner:
+    def __enter__(self) -> SequentialScenarioRunner:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -460,7 +460,7 @@ class SequentialRunner:
             self.run_pausing_each_round(scenario, folder, overwrite=overwrite, inputs=inputs)
         )
 
-    def run_job(self, job: RunJob) -> Suspendable[RunResult]:
+    def run_job(self, job: ExecutableRun) -> Suspendable[RunResult]:
         """Execute one run of a study, as a generator that pauses before each round so that runs can be batched.
 
         If an unexpected exception occurs, its traceback is printed and the run is reported as failed.
@@ -525,7 +525,7 @@ class SequentialRunner:
                         existing = stack.enter_context(open_existing_run(folder, **common))
                     if isinstance(existing, Run):
                         return existing
-                    return Run.from_session(existing, (yield from existing.run_suspendable()))
+                    return Run.from_session(existing, (yield from existing.run_as_pausable_generator()))
             except NewerFormatError:
                 raise
             except (NoCheckpointError, ScenarioError):
@@ -535,7 +535,7 @@ class SequentialRunner:
             (folder / LOCK_FILE).unlink()  # The run was killed right after it took the lock.
         with open_new_run(scenario, out=folder, overwrite=exists, inputs=inputs, **common) as session:
             record_in_memory_plugins(session.run_id, scenario)
-            return Run.from_session(session, (yield from session.run_suspendable()))
+            return Run.from_session(session, (yield from session.run_as_pausable_generator()))
 
     def _get_ray_session(self, scenario: Scenario) -> RaySession | None:
         engine = scenario.engine

@@ -93,7 +93,7 @@ class StoredRun:
         later fedsim release fixed.
         """
         scenario, inputs = planned.scenario, planned.inputs
-        recorded = self.metadata.apply_original_release_defaults(self._adapt_scenario_to_run_of_old_release(scenario))
+        recorded = self.metadata.apply_old_fedsim_version_defaults(self._adapt_scenario_to_run_of_old_release(scenario))
         return (
             self.has_same_settings_as(planned)
             and not describe_input_changes(self.metadata.inputs or (), inputs)
@@ -116,7 +116,7 @@ def list_stored_runs(parent: Path) -> list[StoredRun]:
     return runs
 
 
-def sort_runs_with_same_label_first(stored: Sequence[StoredRun], planned: PlannedRunProtocol) -> list[StoredRun]:
+def sort_stored_runs_by_label_match(stored: Sequence[StoredRun], planned: PlannedRunProtocol) -> list[StoredRun]:
     """Sort stored runs so that those with a planned run's label come first. They are the most likely to match it."""
     return sorted(stored, key=lambda run: not run.folder_name_starts_with_label(planned))
 
@@ -137,7 +137,7 @@ def find_study_from_older_release(
         if not any(old.has_old_folder_format for old in stored):
             continue
         matches = [
-            next((old for old in sort_runs_with_same_label_first(stored, run) if old.has_same_settings_as(run)), None)
+            next((old for old in sort_stored_runs_by_label_match(stored, run) if old.has_same_settings_as(run)), None)
             for run in plan
         ]
         matched = {old.folder for old in matches if old is not None}

@@ -13,7 +13,7 @@ from dataclasses import MISSING, fields, replace
 from typing import Any, cast
 
 from fedsim.core import Problem, Rule, ScenarioError
-from fedsim.core.config.serialization import format_short_value, serialize_config_value
+from fedsim.core.config.serialization import format_option_value_for_label, serialize_config_value
 from fedsim.scenario import (
     STUDY_SECTIONS,
     Scenario,
@@ -106,12 +106,12 @@ def _to_strategy_list(strategies: StrategySpecs) -> list[Any]:
     return [strategies] if is_single else list(cast(Iterable[StrategySpec], strategies))
 
 
-def format_strategy_list_override(strategies: StrategySpecs) -> str:
+def format_strategies_as_override(strategies: StrategySpecs) -> str:
     """Convert a list of strategies to the scenario override `compare=[...]`, so that the scenario validates them.
 
-    >>> format_strategy_list_override("fedavg,fedstale:beta=0.3")
+    >>> format_strategies_as_override("fedavg,fedstale:beta=0.3")
     'compare=[{"name": fedavg}, {"name": fedstale, "beta": 0.3}]'
-    >>> format_strategy_list_override(["mifa", {"name": "fedstale", "beta": 0.3}])
+    >>> format_strategies_as_override(["mifa", {"name": "fedstale", "beta": 0.3}])
     'compare=[{"name": mifa}, {"name": "fedstale", "beta": 0.3}]'
     """
     blocks = []
@@ -144,12 +144,12 @@ def _build_compare_section_override(strategies: StrategySpecs) -> str | tuple[st
     """Return the scenario override that sets `compare:` to the strategies. Python objects are passed unchanged."""
     blocks = _to_strategy_list(strategies)
     try:
-        return format_strategy_list_override(blocks)
+        return format_strategies_as_override(blocks)
     except TypeError:
         entries: list[Any] = []
         for strategy in blocks:
             entries += (
-                parse_yaml_text(format_strategy_list_override(strategy).partition("=")[2])
+                parse_yaml_text(format_strategies_as_override(strategy).partition("=")[2])
                 if isinstance(strategy, str)
                 else [strategy]
             )
@@ -290,7 +290,7 @@ def build_strategy_label(rule: Any, without: Container[str] = ()) -> str:
         [
             str(rule.name),
             *(
-                f"{key}={format_short_value(value)}"
+                f"{key}={format_option_value_for_label(value)}"
                 for key, value in _list_non_default_options(rule)
                 if key not in without
             ),

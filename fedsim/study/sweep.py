@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.curves.plot import write_study_figure
-from fedsim.analysis.paired_statistics import ConfidenceInterval, t_interval
+from fedsim.analysis.paired_statistics import ConfidenceInterval, compute_t_confidence_interval
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.tables import format_settings
 from fedsim.core import ScenarioError
@@ -25,7 +25,7 @@ from fedsim.study.run_execution import (
     lock_study_folder,
     split_finished_and_pending_runs,
 )
-from fedsim.study.search.trials import ProposedRun, TrialGenerator, TrialScorer, generate_trials
+from fedsim.study.search.trials import ProposedRun, SearchTrialScorer, TrialGenerator, generate_trials
 from fedsim.study.strategy_lists import load_scenario_with_strategies
 from fedsim.study.workers import run_study_jobs
 from fedsim.system.files import atomic_write
@@ -75,7 +75,7 @@ class Sweep:
 
     folder: Path
     points: tuple[SweepRun, ...]
-    scorer: TrialScorer | None = None
+    scorer: SearchTrialScorer | None = None
 
     @property
     def failed(self) -> list[SweepRun]:
@@ -146,7 +146,7 @@ class Sweep:
             others = {key: value for key, value in points[0].values.items() if key != "seed"}
             finals = [_collect_final_metrics(point) for point in points]
             names = list(dict.fromkeys(name for final in finals for name in final))
-            means = {name: t_interval([final.get(name, nan) for final in finals]) for name in names}
+            means = {name: compute_t_confidence_interval([final.get(name, nan) for final in finals]) for name in names}
             averages.append((others, sum(bool(final) for final in finals), means))
         return averages
 
@@ -175,7 +175,7 @@ def sweep(
     """
     scenario = load_scenario_with_strategies(source, None, overrides)
     search = scenario.origin.search if scenario.origin is not None else None
-    scorer = None if search is None else TrialScorer(search.options.metric)
+    scorer = None if search is None else SearchTrialScorer(search.options.metric)
     if search is None or scorer is None:
         batches: TrialGenerator = _yield_all_grid_runs(_expand_hyperparameter_grid(scenario, source, overrides))
     else:
@@ -184,7 +184,7 @@ def sweep(
     # Name the folder after a full batch, so that a later call with more trials finds the same folder.
     if search is not None and search.options.trials < search.options.batch:
         filled = replace(search, options=replace(search.options, trials=search.options.batch))
-        naming = next(generate_trials(scenario, filled, TrialScorer(search.options.metric)))
+        naming = next(generate_trials(scenario, filled, SearchTrialScorer(search.options.metric)))
     plan = [PlannedRun.from_scenario(format_settings(values), run_scenario) for values, run_scenario in naming]
     first = None if search is None else plan
     points: list[SweepRun] = []

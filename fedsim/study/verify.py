@@ -43,7 +43,7 @@ from fedsim.metrics.rounds_csv import count_complete_rounds, read_rows
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import CheckpointConfig, Scenario
 from fedsim.scenario.sections import requires_deterministic_gpu_kernels
-from fedsim.system.files import check_path
+from fedsim.system.files import check_path_is_valid
 from fedsim.system.signals import StopSignals, get_stop_signals
 
 _UNREADABLE = (OSError, ValueError, KeyError, EOFError, BadZipFile, zlib.error, NotImplementedError)
@@ -68,7 +68,7 @@ class SavedRunState:
 
 
 @dataclass(frozen=True)
-class VerificationResult:
+class ReproducibilityCheckResult:
     """The result of `fedsim verify`: which rounds were repeated, what was compared, and the differences found.
 
     `first` and `last` delimit the repeated rounds. Both are None if the run's files are too damaged to repeat any
@@ -96,7 +96,9 @@ class VerificationResult:
         return "\n".join([*lines, self.remark] if self.remark else lines)
 
 
-def verify(path: str | Path, rounds: int | None = None, signals: StopSignals | None = None) -> VerificationResult:
+def verify(
+    path: str | Path, rounds: int | None = None, signals: StopSignals | None = None
+) -> ReproducibilityCheckResult:
     """Check a run's files, repeat some of its rounds, and compare the results. The run folder is not modified.
 
     Training is repeated between two saved states: the start, a valid checkpoint or the end. If an input file has
@@ -112,23 +114,25 @@ def verify(path: str | Path, rounds: int | None = None, signals: StopSignals | N
     ------
     ScenarioError : the folder holds no run, its scenario was edited, or every interval is longer than `rounds`.
     """
-    folder = check_path(resolve_path(path), "the run's folder")
+    folder = check_path_is_valid(resolve_path(path), "the run's folder")
     if not any((folder / name).is_file() for name in (SCENARIO_FILE, METADATA_FILE, SUMMARY_FILE)):
         raise ScenarioError(f"{folder}: is not a run folder ({SCENARIO_FILE} is missing)")
     damage = find_damaged_files(folder)
     try:
         result = _rerun_rounds_and_compare(folder, rounds, signals)
     except InputsChangedError as error:
-        return VerificationResult(SavedRunState(0), SavedRunState(0), (), (*damage, *str(error).splitlines()))
+        return ReproducibilityCheckResult(SavedRunState(0), SavedRunState(0), (), (*damage, *str(error).splitlines()))
     except FedsimError as error:
         if not damage or isinstance(error, NewerFormatError):
             raise
-        return VerificationResult(None, None, (), (*damage, f"cannot be trained again: {error}"))
+        return ReproducibilityCheckResult(None, None, (), (*damage, f"cannot be trained again: {error}"))
     checked_files = ("files",) if are_checksums_current(folder, read_summary(folder)) else ()
     return replace(result, compared=(*checked_files, *result.compared), differences=(*damage, *result.differences))
 
 
-def _rerun_rounds_and_compare(folder: Path, rounds: int | None, signals: StopSignals | None) -> VerificationResult:
+def _rerun_rounds_and_compare(
+    folder: Path, rounds: int | None, signals: StopSignals | None
+) -> ReproducibilityCheckResult:
     past = read_previous_run(folder)
     if not requires_deterministic_gpu_kernels(past.scenario.engine):
         raise ScenarioError(f"{folder}: cannot be verified bitwise, because it ran with engine.deterministic: false")
@@ -139,7 +143,7 @@ def _rerun_rounds_and_compare(folder: Path, rounds: int | None, signals: StopSig
     rows = folder / ROUNDS_FILE
     if (complete_rounds := count_complete_rounds(rows)) < first.round:
         message = f"{ROUNDS_FILE}: has only {complete_rounds} complete rounds; verification needs {first.round}"
-        return VerificationResult(None, None, (), (*checkpoint_errors, message))
+        return ReproducibilityCheckResult(None, None, (), (*checkpoint_errors, message))
     temporary = Path(tempfile.mkdtemp(prefix="fs-verify-"))
     try:
         scenario = _build_verification_scenario(past.scenario, last.round, temporary)
@@ -233,7 +237,7 @@ def _compare_original_and_repeat(
     out: Path,
     *,
     has_old_format: bool,
-) -> VerificationResult:
+) -> ReproducibilityCheckResult:
     compared, differences = [], []
     if last.params_sha256 is not None:
         compared.append("parameters")
@@ -262,7 +266,7 @@ def _compare_original_and_repeat(
             folder / ROUNDS_FILE, out / ROUNDS_FILE, first.round, last.round, has_old_format=has_old_format
         )
     )
-    return VerificationResult(first, last, (*compared, "metrics of these rounds"), (*differences, *lines))
+    return ReproducibilityCheckResult(first, last, (*compared, "metrics of these rounds"), (*differences, *lines))
 
 
 def _diff_checkpoints(before: VerifiedCheckpoint, now: VerifiedCheckpoint, *, has_old_format: bool) -> Iterator[str]:

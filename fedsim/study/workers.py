@@ -21,7 +21,7 @@ from fedsim.core.config.input_files import HashedInputFile
 from fedsim.scenario import from_dict, to_mapping
 from fedsim.scenario.plugins import list_python_objects
 from fedsim.scenario.sections import get_requested_device
-from fedsim.study.cluster.connection import disconnect
+from fedsim.study.cluster.connection import disconnect_from_ray
 from fedsim.study.forking import (
     MIN_ROUNDS_FOR_WORKERS,
     MIN_SECONDS_FOR_WORKERS,
@@ -33,16 +33,16 @@ from fedsim.study.lanes import execute_runs_in_shared_batches, group_runs_for_ba
 from fedsim.study.run_execution import (
     CRASH_EXIT_CODE,
     SHUTDOWN_TIMEOUT_S,
+    ExecutableRun,
     JobsByIndex,
     PlannedRun,
     ResultCallback,
-    RunJob,
-    SequentialRunner,
+    SequentialScenarioRunner,
     estimate_max_worker_processes,
     read_summary_or_empty,
 )
 from fedsim.system.process_resources import count_usable_cores
-from fedsim.system.remote_folder import CheckpointURL, is_url
+from fedsim.system.remote_folder import RemoteCheckpointFolder, is_url
 from fedsim.system.signals import Stopped, StopSignals, get_stop_signals
 
 
@@ -122,7 +122,9 @@ def run_study_jobs(
         require_cuda_if_requested(engine)  # Raise one error for the study instead of one per run.
     paths = (job.scenario.checkpoint.path for job in jobs.values() if job.scenario.checkpoint)
     for url in filter(is_url, dict.fromkeys(filter(None, paths))):
-        CheckpointURL(url).check_protocol().check_access()  # Raise one error for the study instead of one per run.
+        RemoteCheckpointFolder(
+            url
+        ).check_protocol().check_access()  # Raise one error for the study instead of one per run.
     for address in dict.fromkeys(job.cluster_address for job in jobs.values() if job.cluster_address is not None):
         from fedsim.study.cluster.dispatch import run_on_cluster  # This loads PyTorch.
 
@@ -133,10 +135,10 @@ def run_study_jobs(
         jobs = {index: job for index, job in jobs.items() if index not in remote}
     if not jobs:
         return
-    disconnect()
+    disconnect_from_ray()
     indices = list(jobs)
     needs_this_process = any(list_python_objects(job.scenario) for job in jobs.values())
-    runner = SequentialRunner(signals, estimate_max_worker_processes([job.scenario for job in jobs.values()]))
+    runner = SequentialScenarioRunner(signals, estimate_max_worker_processes([job.scenario for job in jobs.values()]))
     gpus = _list_worker_gpus([*jobs.values()])
     if parallel is None and gpus:
         parallel = len(gpus)  # Each worker is a host that keeps its GPU, and the data on it, from run to run.
@@ -205,7 +207,7 @@ def _try_loading_data_and_models(
     from fedsim.engine.experiment import build_experiment
 
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])  # There is nothing to save.
-    runner = SequentialRunner(get_stop_signals())
+    runner = SequentialScenarioRunner(get_stop_signals())
     try:
         for mapping, origin, inputs in specs:
             scenario = from_dict(mapping, folder=origin)
@@ -215,7 +217,7 @@ def _try_loading_data_and_models(
     return 0
 
 
-def _list_worker_gpus(jobs: Sequence[RunJob]) -> list[str]:
+def _list_worker_gpus(jobs: Sequence[ExecutableRun]) -> list[str]:
     """Return the ids of the GPUs to divide among a study's workers. Empty if the workers do not train on GPUs."""
     engines = [job.scenario.engine for job in jobs]
     if any(engine.kind != "serial" for engine in engines) or {*map(get_requested_device, engines)} == {"cpu"}:
@@ -231,7 +233,9 @@ def _import_modules(modules: Sequence[str], signals: StopSignals) -> None:
             import_module(name)
 
 
-def _is_study_worth_parallelizing(jobs: Sequence[RunJob], runner: SequentialRunner, *, allow_in_process: bool) -> bool:
+def _is_study_worth_parallelizing(
+    jobs: Sequence[ExecutableRun], runner: SequentialScenarioRunner, *, allow_in_process: bool
+) -> bool:
     """Return whether a study with few rounds takes long enough to benefit from worker processes on all cores.
 
     The training time is estimated from the first and the last run with the lowest seed. The data loaded for this stays
@@ -356,12 +360,12 @@ def _execute_jobs_from_parent(hosts: int, gpu: str | None, connection: Connectio
         connection.send((index, result.status, result.exit_code, result.error))
 
     try:
-        with signals.install_handlers(), SequentialRunner(signals, hosts) as runner:
+        with signals.install_handlers(), SequentialScenarioRunner(signals, hosts) as runner:
             # SIGTERM was blocked until the handler was installed.
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
             while True:
                 jobs = {
-                    index: RunJob(from_dict(mapping, folder=origin), folder, inputs, overwrite)
+                    index: ExecutableRun(from_dict(mapping, folder=origin), folder, inputs, overwrite)
                     for index, (mapping, origin, folder, inputs, overwrite) in connection.recv().items()
                 }
                 execute_runs_in_shared_batches({index: runner.run_job(job) for index, job in jobs.items()}, send_result)

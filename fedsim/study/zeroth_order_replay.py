@@ -17,12 +17,12 @@ from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.core.contracts import Parameters
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.run.folder import hash_params, read_previous_run
-from fedsim.metrics.scalars_csv import SCALARS, read_scalars
+from fedsim.metrics.scalars_csv import SCALARS, read_scalars_sent_by_clients
 from fedsim.metrics.summary import read_summary
-from fedsim.study.verify import SavedRunState, VerificationResult
+from fedsim.study.verify import ReproducibilityCheckResult, SavedRunState
 
 
-def replay(path: str | Path, rounds: int | None = None) -> VerificationResult:
+def replay(path: str | Path, rounds: int | None = None) -> ReproducibilityCheckResult:
     """Rebuild the model of a zeroth-order (gradient-free) run without training, and compare it with the saved model.
 
     In such a run, clients send a few scalars instead of update vectors, and scalars.csv records them.
@@ -49,7 +49,7 @@ def replay(path: str | Path, rounds: int | None = None) -> VerificationResult:
             f"{folder}: --replay-scalars rebuilds the model from all {last} rounds of the run; remove --rounds"
         )
     try:
-        recorded = read_scalars(folder / SCALARS)
+        recorded = read_scalars_sent_by_clients(folder / SCALARS)
     except (OSError, ValueError) as error:
         raise ScenarioError(f"{folder / SCALARS}: cannot be read ({error})") from error
     with loading_saved_scenario(old_release=past.began_in_old_format):
@@ -57,7 +57,7 @@ def replay(path: str | Path, rounds: int | None = None) -> VerificationResult:
     replayed_digest = hash_params(_replay_rounds(experiment, last))
     differences = () if replayed_digest == digest else (f"params_sha256: was {digest}, is {replayed_digest}",)
     method = f"replayed from {len(recorded)} lines of {SCALARS}"
-    return VerificationResult(
+    return ReproducibilityCheckResult(
         SavedRunState(0), SavedRunState(last, None, digest), ("parameters",), differences, method=method
     )
 

@@ -21,7 +21,7 @@ MAX_NAME_BYTES = 255
 """The maximum length of a file name in bytes."""
 
 
-def check_path(path: Path, what: str) -> Path:
+def check_path_is_valid(path: Path, what: str) -> Path:
     """Check that `path` is a valid file system path, whether or not it exists, and return it.
 
     `what` is the command-line option or scenario key that gave the path, for the error message.

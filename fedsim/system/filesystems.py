@@ -23,7 +23,7 @@ LOCAL_LOCK_OPTIONS = frozenset({"localflock", "nolock", "nobrl", "local_lock=all
 """Mount options of Lustre, NFS and SMB with which a lock succeeds but is invisible to other machines."""
 
 
-class Mount(NamedTuple):
+class MountedFilesystem(NamedTuple):
     """A mounted file system: its mount point, its type and its mount options."""
 
     point: str
@@ -36,18 +36,18 @@ class Mount(NamedTuple):
 
         FUSE file systems count unless they are known to be local, because sshfs and many others are built on FUSE.
 
-        >>> [Mount("/data", kind).is_network_filesystem for kind in ("nfs4", "fuse.sshfs", "ext4")]
+        >>> [MountedFilesystem("/data", kind).is_network_filesystem for kind in ("nfs4", "fuse.sshfs", "ext4")]
         [True, True, False]
         """
         return self.type in NETWORK_TYPES or (self.type.startswith("fuse") and self.type not in LOCAL_FUSE_TYPES)
 
 
-def find_mount(path: Path) -> Mount:
+def find_mount(path: Path) -> MountedFilesystem:
     """Return the file system that holds `path`, after following symbolic links. The path need not exist."""
     real = Path(os.path.realpath(path))
     above = [mount for mount in _list_mounts() if real.is_relative_to(mount.point)]
     # Of two mounts on one folder the later one is visible: NFS over autofs, for example.
-    return max(reversed(above), key=lambda mount: len(mount.point), default=Mount("/", "unknown"))
+    return max(reversed(above), key=lambda mount: len(mount.point), default=MountedFilesystem("/", "unknown"))
 
 
 @lru_cache(maxsize=64)
@@ -66,23 +66,27 @@ def supports_cross_machine_locks(folder: Path) -> bool:
     return True
 
 
-def _list_mounts() -> list[Mount]:
+def _list_mounts() -> list[MountedFilesystem]:
     try:
         lines = (process_resources.PROC / "self" / "mounts").read_text(errors="surrogateescape").splitlines()
     except OSError:
         return _list_mounts_with_psutil()
     rows = (line.split(" ") for line in lines)
-    return [Mount(_unescape_mount_path(row[1]), row[2], frozenset(row[3].split(","))) for row in rows if len(row) > 3]
+    return [
+        MountedFilesystem(_unescape_mount_path(row[1]), row[2], frozenset(row[3].split(",")))
+        for row in rows
+        if len(row) > 3
+    ]
 
 
-def _list_mounts_with_psutil() -> list[Mount]:
+def _list_mounts_with_psutil() -> list[MountedFilesystem]:
     try:
         import psutil
 
         mounts = psutil.disk_partitions(all=True)
     except (ImportError, OSError):
         return []
-    return [Mount(mount.mountpoint, mount.fstype, frozenset(mount.opts.split(","))) for mount in mounts]
+    return [MountedFilesystem(mount.mountpoint, mount.fstype, frozenset(mount.opts.split(","))) for mount in mounts]
 
 
 def _unescape_mount_path(field: str) -> str:

@@ -54,7 +54,7 @@ class UncollectedBytesCounter:
             self.nbytes = 0
 
 
-def skip_final_collection() -> None:
+def skip_garbage_collection_at_exit() -> None:
     """Skip Python's final garbage collections, so that a process that is about to exit ends sooner.
 
     The collections are not skipped while a file is open for writing, because user code may rely on them to flush it. If

@@ -34,7 +34,7 @@ def is_url(path: str) -> bool:
 
 
 @dataclass(frozen=True)
-class CheckpointURL:
+class RemoteCheckpointFolder:
     """A remote folder for checkpoints, such as an S3 prefix. Its methods raise `DiskError` if an operation fails."""
 
     url: str
@@ -42,8 +42,8 @@ class CheckpointURL:
     def __str__(self) -> str:
         return self.url
 
-    def __truediv__(self, name: str) -> CheckpointURL:
-        return CheckpointURL(f"{self.url.rstrip('/')}/{name}")
+    def __truediv__(self, name: str) -> RemoteCheckpointFolder:
+        return RemoteCheckpointFolder(f"{self.url.rstrip('/')}/{name}")
 
     @property
     def name(self) -> str:
@@ -51,11 +51,11 @@ class CheckpointURL:
         return self.url.rstrip("/").rpartition("/")[2]
 
     @property
-    def parent(self) -> CheckpointURL:
+    def parent(self) -> RemoteCheckpointFolder:
         """The remote folder that contains this folder."""
-        return CheckpointURL(self.url.rstrip("/").rpartition("/")[0])
+        return RemoteCheckpointFolder(self.url.rstrip("/").rpartition("/")[0])
 
-    def check_protocol(self) -> CheckpointURL:
+    def check_protocol(self) -> RemoteCheckpointFolder:
         """Check that the URL's protocol, such as `s3`, is supported, and return `self`. No connection is made.
 
         Raises
@@ -181,10 +181,10 @@ def hash_files(folder: Path) -> Digests:
 def call_node_with_remote_checkpoint(node: Any, method: str, arguments: Sequence[Any]) -> Any:
     """Call a method of a node (a group of clients) by name, with support for remote checkpoint folders.
 
-    If the first argument is a `CheckpointURL`, the method receives a temporary local folder instead. The files are
+    If the first argument is a `RemoteCheckpointFolder`, the method receives a temporary local folder instead. The files are
     downloaded before a restore, and uploaded after a save.
     """
-    if not arguments or not isinstance(arguments[0], CheckpointURL):
+    if not arguments or not isinstance(arguments[0], RemoteCheckpointFolder):
         return getattr(node, method)(*arguments)
     remote, *rest = arguments
     if method == CHECK_ACCESS:

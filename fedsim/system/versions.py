@@ -11,7 +11,7 @@ PACKAGES = {"fedsim": "fedsim-lab", "flwr": "flwr", "ray": "ray", "torch": "torc
 
 
 @cache
-def read_versions() -> dict[str, str]:
+def read_package_versions() -> dict[str, str]:
     """Return the versions of Python and of the packages that can change a result."""
     return {
         "python": platform.python_version(),

@@ -36,7 +36,7 @@ _CHUNK_CELLS = 1 << 16
 
 
 @dataclass(frozen=True)
-class Dialect:
+class TableFormatOptions:
     """The format options that the user gave for a table file. An option that is None is detected automatically."""
 
     encoding: str | None = None
@@ -46,7 +46,7 @@ class Dialect:
     """The column names of a file without a header."""
 
 
-AUTO_DIALECT = Dialect()
+AUTO_DIALECT = TableFormatOptions()
 
 
 @dataclass(frozen=True)
@@ -102,7 +102,7 @@ def find_matching_columns(names: Sequence[str], name: str) -> list[int]:
     ]
 
 
-def list_table_format_candidates(path: Path, dialect: Dialect = AUTO_DIALECT) -> list[TableFormatCandidate]:
+def list_table_format_candidates(path: Path, dialect: TableFormatOptions = AUTO_DIALECT) -> list[TableFormatCandidate]:
     """Open a table file and return the possible ways to parse it, one per delimiter or sheet, the likeliest first.
 
     Raises
@@ -135,7 +135,7 @@ def list_table_format_candidates(path: Path, dialect: Dialect = AUTO_DIALECT) ->
 
 
 def read_cells(
-    path: Path, expected: Sequence[str], dialect: Dialect = AUTO_DIALECT, *, row_names: bool = False
+    path: Path, expected: Sequence[str], dialect: TableFormatOptions = AUTO_DIALECT, *, row_names: bool = False
 ) -> TableCells:
     """Read a table. Skip titles above the header, comments, empty rows, repeated headers and a final row of totals.
 

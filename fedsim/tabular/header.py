@@ -50,10 +50,10 @@ class TableHeader:
         return self.is_match, len(self.names) > 1, self.regularity
 
 
-def normalize_text(text: str) -> str:
+def strip_and_normalize_unicode(text: str) -> str:
     r"""Return text without surrounding spaces, and with accented letters in one form (Unicode NFC).
 
-    >>> normalize_text(" Su\u0308d ") == "Süd"
+    >>> strip_and_normalize_unicode(" Su\u0308d ") == "Süd"
     True
     """
     return unicodedata.normalize("NFC", text.strip())
@@ -132,7 +132,7 @@ def build_header_from_names(sample: Sequence[Record], names: Sequence[str]) -> T
 
 
 def _build_header(sample: Sequence[Record], index: int, cells: list[str], *, is_match: bool) -> TableHeader:
-    names = tuple(map(normalize_text, cells))
+    names = tuple(map(strip_and_normalize_unicode, cells))
     return TableHeader(
         index + 1,
         sample[index][0],

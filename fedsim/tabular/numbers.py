@@ -53,12 +53,12 @@ class NumericColumn:
     decimal_mark: DecimalMark = "point"
 
 
-def normalize_number(cell: str, mark: DecimalMark) -> str | None:
+def normalize_number_text(cell: str, mark: DecimalMark) -> str | None:
     """Rewrite the text of a table cell, such as "1.234,5", so that `float` can parse it.
 
     Return "nan" for a missing value, and None if the cell is not a number.
 
-    >>> normalize_number("1.234,5", "comma"), normalize_number("1.234,5", "point"), normalize_number(" ? ", "point")
+    >>> normalize_number_text("1.234,5", "comma"), normalize_number_text("1.234,5", "point"), normalize_number_text(" ? ", "point")
     ('1234.5', None, 'nan')
     """
     if not cell.isascii():  # no-break spaces, full-width digits, the typographic minus; but 10² is not 102
@@ -162,7 +162,7 @@ def _parse_numbers_without_separators(cells: Sequence[str], mark: DecimalMark, j
 
 
 def _parse_numbers(cells: Sequence[str], mark: DecimalMark) -> NumericColumn:
-    parse = lru_cache(maxsize=4096)(partial(normalize_number, mark=mark))  # Text columns repeat their values.
+    parse = lru_cache(maxsize=4096)(partial(normalize_number_text, mark=mark))  # Text columns repeat their values.
     plain = list(map(parse, cells))
     values = np.array([number or "nan" for number in plain], np.float64)
     return NumericColumn(values, np.array([number is None for number in plain], bool), mark)

@@ -16,7 +16,7 @@ from fedsim.task.metric import TaskMetric
 AnyLoss = Annotated[Loss, OneOf("kind", losses.get_catalog, plugin.LOSS_EXTENSION_POINT)]
 AnyMetric = Annotated[
     TaskMetric,
-    OneOf("kind", metrics.get_catalog, plugin.METRIC_EXTENSION_POINT, expand_shorthand=metrics.expand_metric_name),
+    OneOf("kind", metrics.get_catalog, plugin.METRIC_EXTENSION_POINT, expand_shorthand=metrics.parse_metric_short_name),
 ]
 
 _TASK_NAMES = {"classes": "classification", "yes or no": "binary targets", "numbers": "regression", "any": "any task"}

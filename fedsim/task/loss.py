@@ -83,7 +83,7 @@ class Loss(ABC):
 
         return torch.ones(len(y), device=y.device)
 
-    def adjust_weights_for_masking(self, y: Tensor, scale: Tensor) -> Tensor:
+    def reweight_for_masked_tokens(self, y: Tensor, scale: Tensor) -> Tensor:
         """Return per-example loss weights that account for tokens that the loss ignores, such as padding.
 
         `scale` holds the original weights, with the shape (batches, batch size). With the returned weights, the
@@ -91,7 +91,7 @@ class Loss(ABC):
         """
         return scale
 
-    def compute_weighted_sum(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
+    def compute_weighted_loss_sum(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
         """Return the sum of the examples' losses, each multiplied by its weight in `scale`.
 
         An override must work inside torch.func transforms.
@@ -134,7 +134,7 @@ class Loss(ABC):
         raise NotImplementedError(f"{self.kind} has no hand-written gradient; train it with autograd")
 
 
-class MaskableLoss(Loss):
+class TokenMaskingLoss(Loss):
     """A loss that ignores masked tokens, such as padding and prompts, whose target is the special value -100.
 
     An example's loss is the mean over its unmasked tokens. A batch's loss is the mean over all its unmasked tokens, as
@@ -154,7 +154,7 @@ class MaskableLoss(Loss):
         shares = self.compute_example_weights(y)
         return (self.compute_per_example(output, y) * shares).mean() / (shares.sum() / len(y)).clamp(min=_TINY)
 
-    def adjust_weights_for_masking(self, y: Tensor, scale: Tensor) -> Tensor:
+    def reweight_for_masked_tokens(self, y: Tensor, scale: Tensor) -> Tensor:
         """Return per-example loss weights under which all unmasked tokens of a batch count equally.
 
         Each weight in `scale` is multiplied by the example's number of unmasked tokens. The weights are then

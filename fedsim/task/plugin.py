@@ -32,10 +32,10 @@ from fedsim.plugins.extension_point import (
     build_plugin_config,
     read_plugin_options,
 )
-from fedsim.plugins.object_state import fingerprint_state, hash_module_variables
+from fedsim.plugins.object_state import hash_module_variables, hash_variables
 from fedsim.plugins.reference import PluginRef
 from fedsim.task.default_loss import choose_default_loss
-from fedsim.task.loss import Loss, MaskableLoss, OutputKind
+from fedsim.task.loss import Loss, OutputKind, TokenMaskingLoss
 from fedsim.task.metric import BatchStatistics, MeanMetric, TaskMetric, to_float_arrays
 from fedsim.task.token_masking import select_unmasked_tokens, trim_target_padding
 
@@ -75,7 +75,7 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
 
     def hash_internal_state(self: Any) -> dict[str, bytes]:
         owner = plugin_ref.target if inspect.isroutine(plugin_ref.target) else self.call
-        hashes = {f"self.{name}": digest for name, digest in fingerprint_state(getattr(owner, "__dict__", {})).items()}
+        hashes = {f"self.{name}": digest for name, digest in hash_variables(getattr(owner, "__dict__", {})).items()}
         return hashes | hash_module_variables(owner)
 
     methods = {
@@ -87,7 +87,7 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
     return build_plugin_config(extension_point, plugin_ref, "kind", CustomLoss, options=options, methods=methods)
 
 
-class CustomLoss(MaskableLoss):
+class CustomLoss(TokenMaskingLoss):
     """The base class of the configs that wrap a user's loss function, so that a scenario can train with it.
 
     The model gets as many output units as it would with fedsim's default loss for the dataset.
@@ -167,7 +167,7 @@ class CustomMetric(TaskMetric):
     supported_output_kinds = ("classes", "yes or no", "numbers", "any")
 
 
-def move_to_device(part: Part, device: str) -> Part:
+def move_loss_or_metric_to_device(part: Part, device: str) -> Part:
     """Move the tensors of a loss or metric, such as class weights, to `device`, and return the loss or metric.
 
     A user's loss or metric is copied first, because the main process may still use the original on the CPU.

@@ -43,7 +43,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt
 
-from fedsim.core.clusters import ClusterAssignment, ClusteringDataRequest, ClusterRule
+from fedsim.core.clusters import ClusterAssignment, ClusteredStrategy, ClusteringDataRequest
 from fedsim.core.contracts import Cohort, Ids, Population, Vector
 from fedsim.optimizers.schedules import AnySchedule
 from fedsim.strategies.clusters.inner_rules import AnyRule
@@ -59,7 +59,7 @@ class ClusterTree:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Clustered(ClusterRule):
+class Clustered(ClusteredStrategy):
     """Train one model first, then one model for each cluster of similar clients (Yeganeh et al. 2022).
 
     >>> deltas = np.array([[0.0, 1.0], [5.0, 5.0], [0.0, 1.5], [5.0, 4.0]])

@@ -24,14 +24,14 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge
 
-from fedsim.core.clusters import ClusterAssignment, ClusteringDataRequest, ClusterRule
+from fedsim.core.clusters import ClusterAssignment, ClusteredStrategy, ClusteringDataRequest
 from fedsim.core.contracts import Cohort, Ids, Population
 from fedsim.strategies.clusters.inner_rules import AnyRule
 from fedsim.strategies.fedavg import FedAvg
 
 
 @dataclass(frozen=True, kw_only=True)
-class IFCA(ClusterRule):
+class IFCA(ClusteredStrategy):
     """IFCA: keep several models, and let each client train the one with the lowest loss (Ghosh et al. 2020).
 
     >>> rule, cohort = IFCA(clusters=2), Cohort(1, np.array([0, 2]))

@@ -30,7 +30,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge
 
-from fedsim.core.client_hooks import ClientInstructions, HookInputs, Rows, TrainedClients, TrainingAdjustments
+from fedsim.core.client_hooks import ClientHookInputs, ClientInstructions, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
 from fedsim.core.state_serialization import SAVED_AS
 from fedsim.core.sums import LinearSum, Sums, Vector
@@ -89,7 +89,7 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
         """Return whether Amplified SCAFFOLD reaches the exact optimum of quadratic problems: true if `factor` > 0."""
         return self.factor > 0.0
 
-    def _get_control_variates(self, lane: HookInputs) -> Rows:
+    def _get_control_variates(self, lane: ClientHookInputs) -> Rows:
         """Return the control variates that the clients use in this round of Amplified SCAFFOLD.
 
         A client switches to its new control variate when it first takes part in each period of `period` rounds.
@@ -97,11 +97,11 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
         # (C, d). At the first participation, `next` still holds the mean from the client's previous period.
         return np.where(lane.per_client["visits"][:, None] == 0, lane.stored["next"], lane.stored["control"])
 
-    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
+    def before_training(self, lane: ClientHookInputs) -> TrainingAdjustments:
         """Add c - c_i to every gradient, where c is the server's control variate and c_i is the client's."""
         return TrainingAdjustments(shift=lane.shared["c"] - self._get_control_variates(lane))
 
-    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
+    def after_training(self, lane: ClientHookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Store each client's control variate, and its mean gradient in the current period of `period` rounds.
 
         The mean excludes the drift correction. It becomes the client's control variate in a later period.

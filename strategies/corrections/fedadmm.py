@@ -28,7 +28,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Gt
 
-from fedsim.core.client_hooks import ClientInstructions, HookInputs, Rows, TrainedClients, TrainingAdjustments
+from fedsim.core.client_hooks import ClientHookInputs, ClientInstructions, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, Parameters, Population
 from fedsim.core.sums import LinearSum, Sums, Vector
 
@@ -65,11 +65,11 @@ class FedADMM(Correction[FedAdmmState]):
     rho: Annotated[float, Gt(0)] = 1.0
     """The strength of the proximal term, and the step size of the dual variable."""
 
-    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
+    def before_training(self, lane: ClientHookInputs) -> TrainingAdjustments:
         """Add each client's dual variable to its gradients."""
         return TrainingAdjustments(shift=lane.stored["dual"])
 
-    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
+    def after_training(self, lane: ClientHookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Store two vectors on each client: its new ADMM dual variable, and (local model + dual variable / rho).
 
         rho is the ADMM penalty coefficient. The server averages the changes in the second vector.
@@ -77,7 +77,7 @@ class FedADMM(Correction[FedAdmmState]):
         dual = lane.stored["dual"] + self.rho * trained.delta  # training starts at x, so delta is w_i+ - x
         return {"augmented": lane.params + trained.delta + dual / self.rho, "dual": dual}
 
-    def get_reference_vectors(self, lane: HookInputs) -> Mapping[str, Rows]:
+    def get_reference_vectors(self, lane: ClientHookInputs) -> Mapping[str, Rows]:
         """Return each client's previously stored FedADMM vectors, so that only their change is compressed.
 
         The two vectors are the dual variable, and (local model + dual variable / rho). For a client that has not

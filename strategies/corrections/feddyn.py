@@ -31,7 +31,7 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge
 
-from fedsim.core.client_hooks import ClientInstructions, HookInputs, Rows, TrainedClients, TrainingAdjustments
+from fedsim.core.client_hooks import ClientHookInputs, ClientInstructions, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, Parameters, Population
 from fedsim.core.sums import ROUNDING_ERROR_PREFIX, LinearSum, Sums, Vector
 
@@ -67,11 +67,11 @@ class FedDyn(Correction[FedDynState]):
         """Return whether FedDyn reaches the exact optimum of quadratic problems: true if `alpha` > 0."""
         return self.alpha > 0.0
 
-    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
+    def before_training(self, lane: ClientHookInputs) -> TrainingAdjustments:
         """Subtract each client's stored gradient from its gradients, which is FedDyn's linear regularization term."""
         return TrainingAdjustments(shift=-lane.stored["gradient"])
 
-    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
+    def after_training(self, lane: ClientHookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Update the gradient estimate that each FedDyn client stores, by subtracting alpha times its model update.
 
         alpha is FedDyn's regularization coefficient.

@@ -42,11 +42,11 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Le
 
-from fedsim.core.client_hooks import AdaptiveLrSettings, ClientInstructions, HookInputs, TrainingAdjustments
+from fedsim.core.client_hooks import AdaptiveLrSettings, ClientHookInputs, ClientInstructions, TrainingAdjustments
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
 from fedsim.core.sums import Sums, Vector
-from fedsim.optimizers.adaptive_lr import MultiplicativeLrSettings
+from fedsim.optimizers.adaptive_lr import MultiplicativeFedHyperSettings
 
 AUTHORS_BOUND = 10.0
 
@@ -105,7 +105,7 @@ class FedHyper(Correction[ClientLrState]):
         """Whether the learning rate adapts only between rounds, so that the client hooks can be skipped."""
         return self.form == "sl"  # The server sends the factor, so clients can use the fast default training step.
 
-    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
+    def before_training(self, lane: ClientHookInputs) -> TrainingAdjustments:
         """Make the clients adapt their learning rate after every local step."""
         if self.step_rule == "additive":
             return TrainingAdjustments(
@@ -113,7 +113,9 @@ class FedHyper(Correction[ClientLrState]):
             )
         size = float(lane.per_client["cohort size"].max(initial=1.0))  # the same for every client
         return TrainingAdjustments(
-            adaptive_lr=MultiplicativeLrSettings(AUTHORS_BOUND, self._server_update_weight / size, lane.shared["last"])
+            adaptive_lr=MultiplicativeFedHyperSettings(
+                AUTHORS_BOUND, self._server_update_weight / size, lane.shared["last"]
+            )
         )
 
     @property

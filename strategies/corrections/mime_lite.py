@@ -26,7 +26,7 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge, Lt
 
-from fedsim.core.client_hooks import ClientInstructions, HookInputs, Rows, TrainedClients, TrainingAdjustments
+from fedsim.core.client_hooks import ClientHookInputs, ClientInstructions, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
 from fedsim.core.sums import LinearSum, Sums, Vector
 from fedsim.strategies.corrections.scaffold import check_optimizer_is_sgd
@@ -64,14 +64,14 @@ class MimeLite(Correction[MimeLiteState]):
         """
         yield from check_optimizer_is_sgd(setting, self.name, "adds the server's momentum to SGD steps")
 
-    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
+    def before_training(self, lane: ClientHookInputs) -> TrainingAdjustments:
         """Add beta / (1 - beta) times the server's momentum to every gradient; beta is the momentum coefficient."""
         shift = self.beta / (1.0 - self.beta) * lane.shared["m"]
         return TrainingAdjustments(
             shift=np.broadcast_to(shift, (len(lane.has_stored), len(shift)))
         )  # (C, d), without copying
 
-    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
+    def after_training(self, lane: ClientHookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Return the full-batch gradient at the global model, which the client sends to the server."""
         assert lane.gradient is not None, "the full-batch gradient was requested but not computed"
         return {"gradient": lane.gradient}

@@ -28,7 +28,7 @@ import numpy as np
 from annotated_types import Gt, Le
 
 from fedsim.core import rng
-from fedsim.core.client_hooks import ClientInstructions, HookInputs, Rows, TrainedClients, TrainingAdjustments
+from fedsim.core.client_hooks import ClientHookInputs, ClientInstructions, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
 from fedsim.core.state_serialization import SAVED_AS
 from fedsim.core.sums import Sums, Vector
@@ -46,7 +46,7 @@ class ScaffnewState:
 class Scaffnew(Correction[ScaffnewState]):
     """Scaffnew: take local steps with control variates, and average with probability p (Mishchenko et al. 2022).
 
-    >>> lane = HookInputs(2, np.array([1.67]), {"control": np.zeros((1, 1)), "local": np.array([[0.81]])},
+    >>> lane = ClientHookInputs(2, np.array([1.67]), {"control": np.zeros((1, 1)), "local": np.array([[0.81]])},
     ...               np.array([True]), {}, {"met": np.ones(1)}, 0.1)
     >>> np.round(Scaffnew(probability=0.5).before_training(lane).shift, 6).tolist()
     [[-4.3]]
@@ -75,7 +75,7 @@ class Scaffnew(Correction[ScaffnewState]):
         if setting.memory.dtype != "float32":
             yield "memory.dtype", f"scaffnew stores the clients' models and needs float32, got {setting.memory.dtype}"
 
-    def _get_control_variates(self, lane: HookInputs) -> Rows:
+    def _get_control_variates(self, lane: ClientHookInputs) -> Rows:
         """Return the clients' control variates, updated if the models were averaged in the last round."""
         # The scale is p / lr. With a learning rate of 0 no client has moved, so c_i does not change.
         control, scale = lane.stored["control"], self.probability / lane.lr if lane.lr else 0.0
@@ -85,7 +85,7 @@ class Scaffnew(Correction[ScaffnewState]):
         # h_i + (p / lr) (x - x^_i)
         return np.where(renewed[:, None], control + scale * (lane.params - lane.stored["local"]), control)
 
-    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
+    def before_training(self, lane: ClientHookInputs) -> TrainingAdjustments:
         """Subtract each client's control variate from its gradients, and choose its starting model.
 
         A client starts from the global model if the models were averaged in the last round, and otherwise from its own.
@@ -95,7 +95,7 @@ class Scaffnew(Correction[ScaffnewState]):
         start = np.where(starts_locally[:, None], lane.stored["local"], lane.params) if starts_locally.any() else None
         return TrainingAdjustments(shift=-self._get_control_variates(lane), start=start)
 
-    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
+    def after_training(self, lane: ClientHookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Store the client's control variate and its local model."""
         return {"control": self._get_control_variates(lane), "local": lane.params + trained.delta}
 

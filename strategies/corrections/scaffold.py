@@ -29,7 +29,7 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge
 
-from fedsim.core.client_hooks import ClientInstructions, HookInputs, Rows, TrainedClients, TrainingAdjustments
+from fedsim.core.client_hooks import ClientHookInputs, ClientInstructions, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
 from fedsim.core.sums import LinearSum, Sums, Vector
 
@@ -46,7 +46,7 @@ class ScaffoldState:
 class Scaffold(Correction[ScaffoldState]):
     """SCAFFOLD: correct client drift with control variates (Karimireddy et al. 2020).
 
-    >>> lane = HookInputs(2, np.zeros(1), {"control": np.array([[3.0]])}, np.array([True]), {"c": np.ones(1)}, {})
+    >>> lane = ClientHookInputs(2, np.zeros(1), {"control": np.array([[3.0]])}, np.array([True]), {"c": np.ones(1)}, {})
     >>> Scaffold().before_training(lane).shift.tolist()
     [[-2.0]]
     >>> trained = TrainedClients(np.array([[-4.0]]), np.array([2]), np.array([1.0]))
@@ -69,15 +69,15 @@ class Scaffold(Correction[ScaffoldState]):
         """Require SGD, because the control variates are computed from the SGD update."""
         yield from check_optimizer_is_sgd(setting, self.name)
 
-    def _compute_gradient_shift(self, lane: HookInputs) -> Rows:
+    def _compute_gradient_shift(self, lane: ClientHookInputs) -> Rows:
         shift: Rows = lane.shared["c"] - lane.stored["control"]
         return shift if self.strength == 1.0 else self.strength * shift  # saves a pass over (C, d)
 
-    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
+    def before_training(self, lane: ClientHookInputs) -> TrainingAdjustments:
         """Add c - c_i to every gradient, where c is the server's control variate and c_i is the client's."""
         return TrainingAdjustments(shift=self._compute_gradient_shift(lane))
 
-    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
+    def after_training(self, lane: ClientHookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Store the client's new control variate, the mean of its uncorrected gradients."""
         # The shift is None after a client in the lane has failed, so recompute it for the remaining clients.
         shift = self._compute_gradient_shift(lane) if trained.shift is None else trained.shift

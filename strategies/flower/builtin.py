@@ -29,7 +29,7 @@ OBJECT_ARGUMENTS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn", "select
 """Constructor arguments that take Python objects, which a scenario cannot provide."""
 
 
-class FlowerStrategyChoice(Protocol):
+class FlowerStrategyNameAndOptions(Protocol):
     """The name of a Flower strategy and its constructor arguments."""
 
     @property
@@ -41,15 +41,15 @@ class FlowerStrategyChoice(Protocol):
         """The keyword arguments for the Flower strategy's constructor."""
 
 
-class FlowerStrategyConfig(FlowerStrategyChoice, Protocol):
+class FlowerStrategyConfig(FlowerStrategyNameAndOptions, Protocol):
     """The config of a Flower strategy that may wrap another one, as the differential privacy wrappers do."""
 
     @property
-    def inner(self) -> FlowerStrategyChoice | None:
+    def inner(self) -> FlowerStrategyNameAndOptions | None:
         """The strategy that a Flower wrapper, such as one for differential privacy, wraps; None if it is not set."""
 
     @property
-    def wrapped_strategy_or_fedavg(self) -> FlowerStrategyChoice:
+    def wrapped_strategy_or_fedavg(self) -> FlowerStrategyNameAndOptions:
         """The strategy that a Flower wrapper, such as one for differential privacy, wraps. The default is FedAvg."""
 
 

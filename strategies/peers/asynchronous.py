@@ -21,7 +21,7 @@ Ticks = Annotated[int, Ge(0)]
 
 
 @dataclass(frozen=True, kw_only=True)
-class ConstantDelay:
+class ConstantMessageDelay:
     """A gossip message delay that is the same for every message."""
 
     kind: Literal["constant"] = "constant"
@@ -34,7 +34,7 @@ class ConstantDelay:
 
 
 @dataclass(frozen=True, kw_only=True)
-class UniformDelay:
+class UniformMessageDelay:
     """A gossip message delay that is drawn uniformly from a range, separately for each message."""
 
     kind: Literal["uniform"] = "uniform"
@@ -62,7 +62,9 @@ class AsynchronousGossip:
     """The range [lowest, highest] from which the number of ticks until a client's next training is drawn."""
     buffer: Annotated[int, Ge(1)] = 1
     """A client merges when it has received this many models."""
-    delay: Annotated[ConstantDelay | UniformDelay, TaggedConfigUnion("kind")] = field(default_factory=ConstantDelay)
+    delay: Annotated[ConstantMessageDelay | UniformMessageDelay, TaggedConfigUnion("kind")] = field(
+        default_factory=ConstantMessageDelay
+    )
     """The delay of a message."""
     loss: Annotated[float, Ge(0), Le(1)] = 0.0
     """The probability that a message is lost."""

@@ -3,16 +3,16 @@
 import pytest
 
 from fedsim.cli import main
-from fedsim.study.conformance import CheckOutcome, CheckReport
+from fedsim.study.conformance import ConformanceCheckOutcome, ConformanceReport
 
 
 @pytest.mark.parametrize("width", [60, 80])
 def test_output_fits_the_terminal_and_is_complete(monkeypatch, capsys, width):
     rows = (
-        CheckOutcome("linear", "tested " * 30, "fails", "seen " * 50),
-        CheckOutcome("exact", "", "does not apply", ""),
+        ConformanceCheckOutcome("linear", "tested " * 30, "fails", "seen " * 50),
+        ConformanceCheckOutcome("exact", "", "does not apply", ""),
     )
-    monkeypatch.setattr("fedsim.study.conformance.check", lambda name: CheckReport(name, "rule", rows))
+    monkeypatch.setattr("fedsim.study.conformance.check", lambda name: ConformanceReport(name, "rule", rows))
     monkeypatch.setenv("COLUMNS", str(width))
     assert main(["check", "fedavg"]) == 1
     output = capsys.readouterr().out

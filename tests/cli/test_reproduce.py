@@ -14,7 +14,12 @@ from fedsim.analysis.comparison import Comparison
 from fedsim.cli import main
 from fedsim.data.sources import get_catalog as sources
 from fedsim.scenario import from_dict
-from fedsim.study.reproduce import hash_data_by_seed, list_builtin_cards, read_card, read_card_section
+from fedsim.study.reproduce import (
+    hash_data_by_seed,
+    list_builtin_cards,
+    load_paper_reproduction_card,
+    read_card_section,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -161,7 +166,9 @@ def test_all_cards_are_listed_and_those_on_bundled_data_load(capsys: pytest.Capt
         assert f"\n{name}  {about.title}\n" in printed
         assert about.hours.quick * 60 <= 10
         if dataset in ("digits", "synthetic"):
-            assert read_card(name).name == read_card(name, quick=True).name == name
+            assert (
+                load_paper_reproduction_card(name).name == load_paper_reproduction_card(name, quick=True).name == name
+            )
 
 
 def write_mnist(folder: Path) -> None:

@@ -15,7 +15,7 @@ from torch.nn import functional
 from fedsim.api import read
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.kernels import convolution, sequential, winograd
-from fedsim.clients.kernels.convnet_tracing import trace_layer_chain
+from fedsim.clients.kernels.convnet_tracing import trace_module_into_layer_sequence
 from fedsim.clients.training import Trainer
 from fedsim.core import Examples, LocalTrainingConfig
 from fedsim.core.client_hooks import TrainingAdjustments
@@ -186,7 +186,7 @@ def test_tracing_rejects_a_module_with_a_hidden_side_effect(effect):
                     weight.data.clamp_(-5, 5)
             return functional.softmax(self.layers(x), -2 if effect == "softmax over the batch" else -1)
 
-    assert (trace_layer_chain(Net(), SHAPE) is None) == (effect is not None)
+    assert (trace_module_into_layer_sequence(Net(), SHAPE) is None) == (effect is not None)
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ def test_layers_that_crash_pytorch_avoid_channels_last(channels, side, stride, d
     module = nn.Sequential(nn.Conv2d(channels, 3, side, stride, dilation=dilation), nn.Flatten())
     shape = channels, 8, 8
     assert (
-        (trace_layer_chain(module, shape) is not None)
+        (trace_module_into_layer_sequence(module, shape) is not None)
         == convolution.find_convolution_speedups(module, shape).channels_last
         == safe
     )

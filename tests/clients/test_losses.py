@@ -90,7 +90,7 @@ def test_mean_and_weighted_loss_match_the_per_example_losses(name: str) -> None:
     each = loss.compute_per_example(output, y)
     assert each.shape == (6,)
     torch.testing.assert_close(loss.compute_batch_mean(output, y), each.mean())
-    torch.testing.assert_close(loss.compute_weighted_sum(output, y, scale), (each * scale).sum())
+    torch.testing.assert_close(loss.compute_weighted_loss_sum(output, y, scale), (each * scale).sum())
 
 
 def test_a_loss_without_a_hand_written_derivative_uses_vmap() -> None:

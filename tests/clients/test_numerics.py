@@ -13,7 +13,7 @@ import pytest
 import torch
 from threadpoolctl import threadpool_info, threadpool_limits
 
-from fedsim.clients.kernels.data_loading import ReusableMatrix, copy_to_tensor
+from fedsim.clients.kernels.data_loading import PerClientScratchMatrix, copy_to_tensor
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 
 CPU = torch.device("cpu")
@@ -97,7 +97,7 @@ def test_a_strided_array_is_copied_in_its_logical_order() -> None:
 
 
 def test_a_reusable_matrix_is_reused_and_grows() -> None:
-    buffer = ReusableMatrix(3, CPU)
+    buffer = PerClientScratchMatrix(3, CPU)
     first = buffer.get_rows(4)
     assert buffer.get_rows(2).data_ptr() == first.data_ptr()
     assert buffer.get_rows(6).shape == (6, 3)

@@ -13,7 +13,7 @@ import torch
 
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels import stacked_mlp as softmaxes
-from fedsim.clients.kernels.lane_batching import Lane, LaneBatcher, LaneResults
+from fedsim.clients.kernels.lane_batching import Lane, LazyLaneTrainingResults, MultiLaneTrainer
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.client_hooks import TrainingAdjustments
@@ -58,7 +58,7 @@ def assert_same(got: LaneResult, wanted: LaneResult) -> None:
 
 def assert_as_alone(lanes: list[Lane]) -> None:
     """Assert that each joined lane gets bitwise the same result as when it trains separately."""
-    results = LaneBatcher().train(lanes)
+    results = MultiLaneTrainer().train(lanes)
     for number, lane in enumerate(lanes):
         wanted = lane.train_separately(lane.adjustments).select_clients(np.arange(len(lane.clients)))
         (got,) = results.iterate_lanes(range(number, number + 1))
@@ -152,7 +152,7 @@ def test_an_error_is_raised_only_for_the_affected_lanes(monkeypatch: pytest.Monk
         raise OSError("the disk is gone")
 
     monkeypatch.setattr(bad.source, "gather_examples", broken)
-    results: LaneResults = LaneBatcher().train(lanes)
+    results: LazyLaneTrainingResults = MultiLaneTrainer().train(lanes)
     for number in range(4):
         with pytest.raises(OSError, match="the disk is gone"):
             list(results.iterate_lanes(range(number, number + 1)))
@@ -166,7 +166,7 @@ def test_the_joined_softmax_equals_separate_softmaxes(broad: int, sizes: tuple[i
     assert vector is not None, "the SIMD width of this processor is detected"
     lanes = np.repeat(np.arange(len(sizes)), sizes)
     front = torch.randn((10, len(lanes), broad), generator=torch.Generator().manual_seed(3)).mul_(4)
-    together = softmaxes.log_softmax(front, softmaxes.find_examples_outside_simd_vectors(lanes, broad, vector), vector)
+    together = softmaxes.log_softmax(front, softmaxes.find_examples_left_over_by_simd(lanes, broad, vector), vector)
     alone = [torch.log_softmax(part.contiguous(), dim=0) for part in torch.split(front, list(sizes), dim=1)]
     assert torch.equal(together, torch.cat(alone, dim=1))
 

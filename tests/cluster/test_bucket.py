@@ -22,7 +22,7 @@ from fedsim.core import DiskError, NoCheckpointError, ScenarioError
 from fedsim.metrics.rounds_csv import read_rows
 from fedsim.metrics.summary import read_summary
 from fedsim.study.verify import verify
-from fedsim.system.remote_folder import CHECK_ACCESS, CheckpointURL, call_node_with_remote_checkpoint
+from fedsim.system.remote_folder import CHECK_ACCESS, RemoteCheckpointFolder, call_node_with_remote_checkpoint
 
 pytestmark = pytest.mark.slow
 SCENARIO: dict[str, Any] = {
@@ -109,16 +109,16 @@ def test_a_missing_bucket_is_rejected_before_training_and_not_created(s3: Any, t
 
 
 def test_a_host_checks_its_access_to_the_bucket(url: str) -> None:
-    assert call_node_with_remote_checkpoint(None, CHECK_ACCESS, [CheckpointURL(url)]) is None
+    assert call_node_with_remote_checkpoint(None, CHECK_ACCESS, [RemoteCheckpointFolder(url)]) is None
     with pytest.raises(ScenarioError, match=r"checkpoint\.path: s3://mistyped"):
-        call_node_with_remote_checkpoint(None, CHECK_ACCESS, [CheckpointURL("s3://mistyped")])
+        call_node_with_remote_checkpoint(None, CHECK_ACCESS, [RemoteCheckpointFolder("s3://mistyped")])
 
 
 def test_a_bucket_that_is_deleted_during_a_run_is_not_created_again(s3: Any, url: str) -> None:
     Path("file").write_text("x")
     s3.rmdir(bucket := url.split("/")[2])
     with pytest.raises(DiskError):
-        CheckpointURL(url).upload_file(Path("file"), "file")
+        RemoteCheckpointFolder(url).upload_file(Path("file"), "file")
     assert bucket not in s3.ls("")
 
 

@@ -84,7 +84,7 @@ def test_cgroup_limits_apply_to_cores_memory_and_a_local_ray(
     mock_machine(layout, tmp_path, monkeypatch)
     assert (process_resources.count_usable_cores(), process_resources.read_free_ram()) == (4, 6 * GB)
     assert process_resources.read_free_shared_memory() <= 6 * GB
-    resources = session.build_local_resources(2)
+    resources = session.build_local_ray_resource_options(2)
     assert resources["num_cpus"] == 4
     assert resources["object_store_memory"] <= 2 * GB
 
@@ -92,8 +92,8 @@ def test_cgroup_limits_apply_to_cores_memory_and_a_local_ray(
 def test_without_cgroup_limits_the_affinity_applies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mock_machine(UNLIMITED_V1, tmp_path, monkeypatch, affinity=3)
     assert (process_resources.count_usable_cores(), process_resources.read_free_ram()) == (3, 512 * GB)
-    assert session.build_local_resources(2) == {"num_cpus": 3}
-    assert session.build_local_resources(5) == {"num_cpus": 5}
+    assert session.build_local_ray_resource_options(2) == {"num_cpus": 3}
+    assert session.build_local_ray_resource_options(5) == {"num_cpus": 5}
 
 
 def test_ray_uses_the_first_temporary_folder_that_fits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

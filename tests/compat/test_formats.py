@@ -24,7 +24,7 @@ from fedsim.core.file_formats import NewerFormatError, VersionedFormat
 from fedsim.core.state_serialization import OUTLINE, pack_state, restore_state
 from fedsim.engine.checkpoint.storage import CHECKPOINT_FORMAT
 from fedsim.engine.run.folder import RUN_FORMAT, RunMetadata
-from fedsim.metrics.spool import Spool
+from fedsim.metrics.spool import UndeliveredEventFile
 
 Unpack = Callable[[str], Path]
 
@@ -105,7 +105,7 @@ def test_a_newer_store_schedule_or_spool_is_rejected(unpack: Unpack, capsys: pyt
     content = spool.read_bytes().replace(b'"spool":1', b'"spool":99')
     spool.write_bytes(content)
     with pytest.raises(NewerFormatError):
-        Spool(spool).deliver_buffered_events(lambda events: None)
+        UndeliveredEventFile(spool).deliver_buffered_events(lambda events: None)
     assert spool.read_bytes() == content
 
 

@@ -22,7 +22,7 @@ import fedsim
 from fedsim.analysis.frames import read_rounds_csv
 from fedsim.core.errors import InputsChangedError
 from fedsim.metrics import METRICS
-from fedsim.metrics.spool import Spool
+from fedsim.metrics.spool import UndeliveredEventFile
 from fedsim.study.verify import verify
 from tests.compat.freeze import RELEASES
 from tests.compat.write_files import MORE_ROUNDS, ROUNDS, fingerprint
@@ -91,7 +91,7 @@ def test_the_store_and_the_spool_open(release: str, unpack: Unpack) -> None:
     assert frame["value"].tolist()[1:] == read_rounds_csv("runs/exact")["distance"].dropna().tolist()
     assert set(stored_names(release)) <= set(fedsim.load("runs")["name"])
     events: list[object] = []
-    assert Spool("spool.jsonl").deliver_buffered_events(events.extend) == 1
+    assert UndeliveredEventFile("spool.jsonl").deliver_buffered_events(events.extend) == 1
     assert vars(events[0])["values"] == {"train_loss": 0.5}
 
 

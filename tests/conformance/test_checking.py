@@ -18,7 +18,7 @@ from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.outage import Outage
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.processes.walk import Walk
-from fedsim.plugins.reference import resolve_reference
+from fedsim.plugins.reference import load_plugin_from_reference
 from fedsim.strategies import get_catalog
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
@@ -322,7 +322,7 @@ def test_faulty_component_fails_the_expected_checks(fault: str, folder: Path) ->
 
 @pytest.mark.parametrize("fault", RULE_FAULTS)
 def test_each_rule_check_detects_its_fault(fault: str, folder: Path) -> None:
-    rule = resolve_reference(f"./own.py:{fault}", str(folder), "").target()
+    rule = load_plugin_from_reference(f"./own.py:{fault}", str(folder), "").target()
     checks = {describe_check(law)[0]: law for law in (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS)}
     assert [name for name in FAULTS[fault] if checks[name](rule).holds] == []
 

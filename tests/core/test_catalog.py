@@ -166,11 +166,15 @@ def add(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Add]:
         for catalogue in (*catalogues, config.discover_sink_configs):
             catalogue.cache_clear()
         registry.load_builtin_metrics()
-        from fedsim.scenario.config_types import get_allowed_values, get_config_keys, map_option_names_to_dotted_keys
+        from fedsim.scenario.config_types import (
+            get_config_keys,
+            get_values_allowed_by_annotation,
+            map_option_names_to_dotted_keys,
+        )
 
         map_option_names_to_dotted_keys.cache_clear()
         get_config_keys.cache_clear()
-        get_allowed_values.cache_clear()
+        get_values_allowed_by_annotation.cache_clear()
 
     def write(package: ModuleType, name: str, text: str) -> None:
         folder = tmp_path / package.__name__

@@ -18,7 +18,7 @@ from fedsim.data.fetched.mushroom import Mushroom
 from fedsim.data.fetched.shakespeare import Shakespeare
 from fedsim.data.images.cifar import Cifar
 from fedsim.data.images.femnist import Femnist
-from fedsim.data.reading.shakespeare_roles import collect_speeches
+from fedsim.data.reading.shakespeare_roles import collect_speeches_by_role
 from fedsim.data.sources import get_catalog
 from fedsim.scenario import from_dict, hash_input_files, scenario_hash
 from tests.data.conftest import numbered
@@ -72,7 +72,7 @@ def plays(cache: Path) -> Path:
 
 
 def test_speeches_are_collected_per_role_in_order() -> None:
-    speeches = collect_speeches(PLAY.format(ann="One.\nTwo.", more="so.", bob="Three."))
+    speeches = collect_speeches_by_role(PLAY.format(ann="One.\nTwo.", more="so.", bob="Three."))
     assert speeches == {"ANN": "One.\nTwo.\nI say so.\nOne.\nTwo.", "BOB": "Three.", "SERVANT": "Short."}
 
 

@@ -12,13 +12,13 @@ from fedsim.core import ScenarioError
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.plugin import EXTENSION_POINT
-from fedsim.plugins.reference import PythonObject
+from fedsim.plugins.reference import PythonObjectInScenario
 
 X, Y = np.eye(30, 3, dtype=np.float32), np.arange(30) % 3
 
 
 def load(found: Any, **keys: Any) -> Partitioned:
-    data: Partitioned = EXTENSION_POINT.resolve_config_class(PythonObject(found), ".")(**keys).load(1)
+    data: Partitioned = EXTENSION_POINT.resolve_config_class(PythonObjectInScenario(found), ".")(**keys).load(1)
     return data
 
 

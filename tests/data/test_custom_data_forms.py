@@ -19,11 +19,11 @@ import fedsim
 from fedsim.core import ScenarioError
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.plugin import EXTENSION_POINT, contains_examples, get_partitioning_keys
-from fedsim.data.reading.conversion import convert_dataset
+from fedsim.data.reading.conversion import convert_custom_dataset_to_arrays
 from fedsim.data.reading.dataframes import ColumnNames
 from fedsim.plugins.content_hash import hash_examples
 from fedsim.plugins.errors import InvalidPluginError
-from fedsim.plugins.reference import PythonObject
+from fedsim.plugins.reference import PythonObjectInScenario
 from fedsim.scenario import from_dict
 
 DRAW = np.random.default_rng(3)
@@ -55,7 +55,7 @@ def frame(x: Any = X, y: Any = Y) -> pd.DataFrame:
 
 
 def load(found: Any, **keys: Any) -> Partitioned:
-    made = EXTENSION_POINT.resolve_config_class(PythonObject(found), ".")
+    made = EXTENSION_POINT.resolve_config_class(PythonObjectInScenario(found), ".")
     data: Partitioned = made(**({"clients": 4} | keys)).load(1)
     return data
 
@@ -357,7 +357,9 @@ def test_a_tensor_dataset_subclass_is_read_item_by_item() -> None:
             x, y = super().__getitem__(place)
             return 2 * x, y
 
-    found = convert_dataset(Doubled(torch.from_numpy(X), torch.from_numpy(Y)), ColumnNames()).arrays["x"]
+    found = convert_custom_dataset_to_arrays(Doubled(torch.from_numpy(X), torch.from_numpy(Y)), ColumnNames()).arrays[
+        "x"
+    ]
     assert np.array_equal(found, 2 * X)
 
 
@@ -373,7 +375,7 @@ def test_unknown_and_masked_arrays_are_rejected(more: dict[str, Any], pattern: s
     found = {"x": X, "y": Y, **more}
     for given in (found, [found]):
         with pytest.raises(InvalidPluginError, match=pattern):
-            convert_dataset(given, ColumnNames())
+            convert_custom_dataset_to_arrays(given, ColumnNames())
 
 
 def test_client_ids_are_used_when_clients_is_also_set() -> None:

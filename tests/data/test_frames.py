@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 from fedsim.data.plugin import contains_examples
-from fedsim.data.reading.conversion import convert_dataset
+from fedsim.data.reading.conversion import convert_custom_dataset_to_arrays
 from fedsim.data.reading.dataframes import ColumnNames
 from fedsim.plugins.content_hash import hash_examples
 from fedsim.plugins.errors import InvalidPluginError
@@ -23,18 +23,18 @@ def table_of(*names: str) -> pd.DataFrame:
 def test_feature_columns_are_aligned_across_splits_and_clients(form: str) -> None:
     one, other = table_of("a", "b", "y"), table_of("b", "y", "a")
     if form == "clients":
-        found = convert_dataset([one, other], ColumnNames()).arrays["x"]
+        found = convert_custom_dataset_to_arrays([one, other], ColumnNames()).arrays["x"]
         assert np.array_equal(found[:30], found[30:])
         return
-    found = convert_dataset({"train": one, "test": other}, ColumnNames()).arrays
+    found = convert_custom_dataset_to_arrays({"train": one, "test": other}, ColumnNames()).arrays
     assert np.array_equal(found["x"], found["x_test"])
     with pytest.raises(InvalidPluginError, match=r"\btest\b.*\bb\b"):
-        convert_dataset({"train": one, "test": table_of("a", "y")}, ColumnNames())
+        convert_custom_dataset_to_arrays({"train": one, "test": table_of("a", "y")}, ColumnNames())
 
 
 def test_object_columns_of_numbers_are_numeric() -> None:
     table = table_of("a", "b", "y").astype({"a": object, "y": object})
-    found = convert_dataset(table, ColumnNames()).arrays
+    found = convert_custom_dataset_to_arrays(table, ColumnNames()).arrays
     assert found["x"].shape == (30, 2)
     assert found["y"].dtype.kind == "i"
 
@@ -42,7 +42,7 @@ def test_object_columns_of_numbers_are_numeric() -> None:
 def test_the_test_set_needs_no_client_column() -> None:
     train = table_of("a", "y").assign(town=np.repeat([1, 2, 3], 10))
     for test in (train, table_of("a", "y")):
-        found = convert_dataset({"train": train, "test": test}, ColumnNames(client="town"))
+        found = convert_custom_dataset_to_arrays({"train": train, "test": test}, ColumnNames(client="town"))
         assert found.arrays["x_test"].shape == (30, 1)
 
 
@@ -50,15 +50,17 @@ def test_targets_may_be_given_separately_from_a_dataframe() -> None:
     x, y = table_of("a", "b").sample(frac=1.0, random_state=0), pd.Series(["no", "yes"] * 15)
     assert contains_examples((x, y))
     assert len({hash_examples((x, y)), hash_examples((x, y[::-1])), ""}) == 3
-    arrays = convert_dataset((x, y, x, y), ColumnNames()).arrays
+    arrays = convert_custom_dataset_to_arrays((x, y, x, y), ColumnNames()).arrays
     assert arrays["y"].tolist() == arrays["y_test"].tolist() == [0, 1] * 15
     assert arrays["x"][:, 0].tolist() == x["a"].tolist()
     with pytest.raises(InvalidPluginError, match=r"\b30\b.*\by\b"):
-        convert_dataset((x, y[:9]), ColumnNames())
+        convert_custom_dataset_to_arrays((x, y[:9]), ColumnNames())
 
 
 def test_names_of_columns_may_be_numbers() -> None:
-    assert convert_dataset(pd.DataFrame(np.arange(12).reshape(4, 3)), ColumnNames(label="2")).arrays["y"].tolist() == [
+    assert convert_custom_dataset_to_arrays(pd.DataFrame(np.arange(12).reshape(4, 3)), ColumnNames(label="2")).arrays[
+        "y"
+    ].tolist() == [
         2,
         5,
         8,
@@ -68,5 +70,5 @@ def test_names_of_columns_may_be_numbers() -> None:
 
 def test_a_column_of_lists_is_left_out_and_hashed() -> None:
     table, other = (table_of("a", "y").assign(e=[[1.0] * k for k in range(n, n + 30)]) for n in (0, 1))
-    assert convert_dataset(table, ColumnNames()).arrays["x"].shape == (30, 1)
+    assert convert_custom_dataset_to_arrays(table, ColumnNames()).arrays["x"].shape == (30, 1)
     assert len({hash_examples(table), hash_examples(other), ""}) == 3

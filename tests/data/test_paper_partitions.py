@@ -11,8 +11,8 @@ import pytest
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.rng import create_generator
 from fedsim.data.digits import Digits
-from fedsim.data.partitions.assignment import NO_CLIENT, sort_by_label
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.assignment import NO_CLIENT, sort_examples_by_label
+from fedsim.data.partitions.config import PooledDataPartition
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.fraction import Fraction
 from fedsim.data.partitions.iid import Iid
@@ -55,7 +55,7 @@ def test_label_shares_and_probabilities_equal_the_reference_code() -> None:
     labels = np.random.default_rng(1).integers(0, 10, 4000)
     clients, seed = 50, 7
     shares = create_generator(seed, "partition.label_shares").dirichlet(np.full(10, 0.1), clients)
-    parts = authors_partition(labels, shares, sort_by_label(labels, seed))
+    parts = authors_partition(labels, shares, sort_examples_by_label(labels, seed))
     owners = LabelShares(alpha=0.1).assign_clients(labels, clients, seed)
     assert [np.flatnonzero(owners == client).tolist() for client in range(clients)] == [sorted(own) for own in parts]
 
@@ -88,7 +88,7 @@ def test_similarity_assigns_its_share_at_random() -> None:
 
 
 @pytest.mark.parametrize("of", [Iid(), LabelShares(alpha=0.3)], ids=lambda of: of.kind)
-def test_label_swap_exchanges_two_labels_at_a_share_of_the_clients(of: PoolPartition) -> None:
+def test_label_swap_exchanges_two_labels_at_a_share_of_the_clients(of: PooledDataPartition) -> None:
     labels = np.random.default_rng(1).integers(0, 10, 6000)
     before = labels.copy()
     swap = LabelSwap(share=0.25, of=of)

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from fedsim.core import ScenarioError
 from fedsim.data import partitions
-from fedsim.data.partitions.assignment import group_by_client
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.assignment import group_examples_by_client
+from fedsim.data.partitions.config import PooledDataPartition
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.label_shares import LabelShares
@@ -21,7 +21,7 @@ from fedsim.data.partitions.quantity import Quantity
 from fedsim.data.partitions.shards import Shards
 from fedsim.data.partitions.similarity import Similarity
 from fedsim.data.partitions.two_tier import TwoTier
-from fedsim.plugins.reference import PythonObject
+from fedsim.plugins.reference import PythonObjectInScenario
 
 LABELS = np.random.default_rng(3).integers(0, 10, 5000)
 POOLED = [
@@ -60,7 +60,7 @@ def test_the_catalog_lists_every_partition() -> None:
     seed=st.integers(0, 2**63),
 )
 def test_each_example_has_one_client_and_each_client_enough_examples(
-    partition: PoolPartition, labels: list[int], clients: int, seed: int
+    partition: PooledDataPartition, labels: list[int], clients: int, seed: int
 ) -> None:
     least = getattr(partition, "min_examples", getattr(partition, "per_client", 1))
     if len(labels) < clients * least:
@@ -68,7 +68,7 @@ def test_each_example_has_one_client_and_each_client_enough_examples(
             partition.assign_clients(np.array(labels), clients, seed)
         return
     owners = partition.assign_clients(np.array(labels), clients, seed)
-    order, offsets = group_by_client(owners, clients)
+    order, offsets = group_examples_by_client(owners, clients)
     assert sorted(order.tolist()) == list(range(len(labels)))
     assert offsets[0] == 0
     assert offsets[-1] == len(labels)
@@ -76,14 +76,14 @@ def test_each_example_has_one_client_and_each_client_enough_examples(
 
 
 @pytest.mark.parametrize("partition", POOLED, ids=lambda p: p.kind)
-def test_the_seed_determines_the_partition(partition: PoolPartition) -> None:
+def test_the_seed_determines_the_partition(partition: PooledDataPartition) -> None:
     first = partition.assign_clients(LABELS, 50, seed=1)
     np.testing.assert_array_equal(first, partition.assign_clients(LABELS, 50, seed=1))
     assert (first != partition.assign_clients(LABELS, 50, seed=2)).mean() > 0.5
 
 
 @pytest.mark.parametrize("partition", POOLED, ids=lambda p: p.kind)
-def test_partitions_do_not_modify_the_labels(partition: PoolPartition) -> None:
+def test_partitions_do_not_modify_the_labels(partition: PooledDataPartition) -> None:
     labels = LABELS.copy()
     labels.setflags(write=False)
     partition.assign_clients(labels, 50, seed=1)
@@ -175,5 +175,5 @@ def test_too_many_clients_are_rejected_with_the_numbers() -> None:
 def test_a_custom_partition_may_use_either_method_name(method: str) -> None:
     striped = type("Striped", (), {method: lambda self, labels, clients, seed: np.arange(len(labels)) % clients})
     for target in (striped, striped()):
-        partition = EXTENSION_POINT.resolve_config_class(PythonObject(target), ".")()
+        partition = EXTENSION_POINT.resolve_config_class(PythonObjectInScenario(target), ".")()
         assert partition.assign_clients(LABELS[:5], 2, seed=1).tolist() == [0, 1, 0, 1, 0]

@@ -14,7 +14,11 @@ from hypothesis import strategies as st
 from fedsim.core import ScenarioError
 from fedsim.data import get_catalog
 from fedsim.data.digits import Digits
-from fedsim.data.partitioned import build_partitioned_dataset, hold_out_stratified, select_train_indices_per_client
+from fedsim.data.partitioned import (
+    build_partitioned_dataset,
+    hold_out_stratified_test_set,
+    select_train_indices_per_client,
+)
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.shards import Shards
 
@@ -123,7 +127,7 @@ def test_digits_load_without_importing_scikit_learn() -> None:
 )
 def test_the_held_out_split_is_stratified_by_label(labels: list[int], fraction: float, seed: int) -> None:
     y = np.array(labels)
-    train = hold_out_stratified(y, fraction, seed)
+    train = hold_out_stratified_test_set(y, fraction, seed)
     assert len(np.unique(train)) == len(train)
     assert len(y) - len(train) == int(np.floor(len(y) * fraction + 1e-9))
     held = np.bincount(y, minlength=6) - np.bincount(y[train], minlength=6)
@@ -132,7 +136,7 @@ def test_the_held_out_split_is_stratified_by_label(labels: list[int], fraction: 
 
 def test_an_empty_test_set_is_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"data\.test_fraction: 0\.2\b.*\b3\b"):
-        hold_out_stratified(np.array([0, 1, 2]), 0.2, seed=1)
+        hold_out_stratified_test_set(np.array([0, 1, 2]), 0.2, seed=1)
 
 
 @pytest.mark.slow

@@ -10,15 +10,15 @@ import pytest
 from fedsim.data.digits import Digits
 from fedsim.data.partition_plot import _space_out_legend_labels, plot_partition
 from fedsim.data.partitions.dirichlet import Dirichlet
-from fedsim.data.summary import DataSummary, summarize_labels
+from fedsim.data.summary import PartitionSummary, summarize_labels
 from fedsim.data.synthetic import Synthetic
 
 PNG = b"\x89PNG\r\n\x1a\n"
 
 
-def summary_of(labels: list[list[int]]) -> DataSummary:
+def summary_of(labels: list[list[int]]) -> PartitionSummary:
     counts = np.array(labels)
-    return DataSummary(counts.sum(axis=1), np.arange(len(counts)), counts)
+    return PartitionSummary(counts.sum(axis=1), np.arange(len(counts)), counts)
 
 
 def test_statistics_equal_a_hand_calculation() -> None:

@@ -19,7 +19,7 @@ from fedsim.cli import COMMANDS
 from fedsim.metrics import measured, registry
 from fedsim.renamed import RENAMED
 from fedsim.scenario import from_dict
-from fedsim.scenario.config_types import get_allowed_values
+from fedsim.scenario.config_types import get_values_allowed_by_annotation
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -106,7 +106,7 @@ def test_readme_shows_the_measured_speeds() -> None:
 def strategy_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Yield a temporary folder in which fedsim also looks for built-in strategies."""
     monkeypatch.setattr(strategies, "__path__", [*strategies.__path__, str(tmp_path)])
-    cached_functions = (strategies.get_catalog, get_allowed_values)
+    cached_functions = (strategies.get_catalog, get_values_allowed_by_annotation)
     for function in cached_functions:
         function.cache_clear()
     yield tmp_path

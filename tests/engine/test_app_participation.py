@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.backends.flower.app_participation import AppParticipation, ObservedRound
+from fedsim.backends.flower.app_participation import FlowerAppParticipationTracker, FlowerAppRoundRecord
 from tests.engine.apps import read_results, run_with_fedsim, write
 
 BODY = """
@@ -101,8 +101,8 @@ class Alternating:
 
 
 def test_round_ends_when_strategy_configures_next_round() -> None:
-    observed: list[ObservedRound] = []
-    participation = AppParticipation(Alternating(), observed.append)
+    observed: list[FlowerAppRoundRecord] = []
+    participation = FlowerAppParticipationTracker(Alternating(), observed.append)
 
     def configure(round: int, looks: int = 1) -> list[int]:
         with participation.selecting_round_clients(round):

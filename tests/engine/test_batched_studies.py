@@ -13,7 +13,7 @@ from weakref import WeakSet
 import pytest
 
 import fedsim
-from fedsim.clients.kernels.lane_batching import LaneResults
+from fedsim.clients.kernels.lane_batching import LazyLaneTrainingResults
 from fedsim.clients.node import Node
 from fedsim.clients.training import Trainer
 from fedsim.metrics.summary import read_summary
@@ -100,9 +100,9 @@ def test_client_error_fails_only_its_own_run(tmp_path: Path, monkeypatch: pytest
                 raise ValueError("the disk is empty")
             yield result
 
-    of = LaneResults.iterate_lanes
+    of = LazyLaneTrainingResults.iterate_lanes
 
-    def failing_iterate_lanes(self: LaneResults, numbers: range) -> Iterator[Any]:
+    def failing_iterate_lanes(self: LazyLaneTrainingResults, numbers: range) -> Iterator[Any]:
         for number, result in zip(numbers, of(self, numbers), strict=True):
             kernel: Any = self._lanes[number].kernel
             if kernel.seed == 1 and 4 in result.clients:  # The clients are then retried one at a time.
@@ -110,7 +110,7 @@ def test_client_error_fails_only_its_own_run(tmp_path: Path, monkeypatch: pytest
             yield result
 
     monkeypatch.setattr(Trainer, "train_lanes", failing_train_lanes)
-    monkeypatch.setattr(LaneResults, "iterate_lanes", failing_iterate_lanes)
+    monkeypatch.setattr(LazyLaneTrainingResults, "iterate_lanes", failing_iterate_lanes)
     participation = {"kind": "full"}
     settings = SCENARIO | {"participation": participation, "compare": RULES[:2]}
     together = compare(from_dict(settings), seeds=3, out=tmp_path / "together", parallel=1)

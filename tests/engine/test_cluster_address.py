@@ -52,7 +52,7 @@ def test_unreachable_address_exits_with_code_5(tmp_path: Path) -> None:
 def test_address_of_non_ray_server_is_rejected(silent_server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_cluster, "CONNECT_TIMEOUT_S", 0.2)
     with pytest.raises(ClusterLostError, match=silent_server):
-        ray_cluster.check_reachable(silent_server)
+        ray_cluster.check_cluster_reachable(silent_server)
 
 
 @pytest.mark.parametrize("address", ["ray://head:10001", "head", "head:port"])

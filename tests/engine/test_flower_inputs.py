@@ -12,12 +12,12 @@ from flwr.app import Context, Message, RecordDict
 from flwr.serverapp import Grid
 from flwr.supercore.task_identity import TaskIdentity
 
-from fedsim.backends.flower.client_app import NodeApp
+from fedsim.backends.flower.client_app import NodeClientApp
 from fedsim.backends.flower.grid import FlowerGrid
 from fedsim.backends.grid import HostLostError
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.errors import InputsChangedError
-from fedsim.system.remote_folder import CheckpointURL
+from fedsim.system.remote_folder import RemoteCheckpointFolder
 
 SERVER_FILE = HashedInputFile(("data", "path"), "", "/server/d.npz", "a" * 64)
 NODE_FILE = HashedInputFile(("data", "path"), "", "/phone/d.npz", "b" * 64)
@@ -27,7 +27,7 @@ class Link:
     """One SuperNode, in this process, that has read some files."""
 
     def __init__(self, read: Sequence[HashedInputFile], host: Any = None) -> None:
-        self.app = NodeApp(lambda context: host, lambda context: read)
+        self.app = NodeClientApp(lambda context: host, lambda context: read)
         self.replies: dict[str, Message] = {}
 
     def get_node_ids(self) -> Iterable[int]:
@@ -70,7 +70,7 @@ def test_nodes_save_to_and_restore_from_a_url(tmp_path: Path) -> None:
     node.save = lambda folder, round: (folder / "node-0.txt").write_text(str(round))
     node.restore = lambda folder, round: found.append((folder / "node-0.txt").read_text())
     grid = FlowerGrid(cast("Grid", Link([], Mock(nodes=[node]))), 1, stateful=False)
-    url, found = CheckpointURL(f"memory://{tmp_path}/round-3"), list[str]()
+    url, found = RemoteCheckpointFolder(f"memory://{tmp_path}/round-3"), list[str]()
     (digests,) = grid.call_nodes("save", {0: (url, 3)}).values()
     assert [*digests] == ["node-0.txt"]
     grid.call_nodes("restore", {0: (url, 3)})

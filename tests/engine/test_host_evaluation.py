@@ -14,7 +14,7 @@ from fedsim.backends.serial import SerialGrid
 from fedsim.clients.evaluation import Evaluator
 from fedsim.engine.experiment import build_experiment, host_evaluation
 from fedsim.engine.experiment.client_evaluation import evaluate_models
-from fedsim.engine.experiment.host_evaluation import HostEvaluation
+from fedsim.engine.experiment.host_evaluation import EvaluationOnWorkers
 from fedsim.plugins.errors import PluginError
 
 MODELS = """
@@ -66,7 +66,7 @@ def source(tmp_path: Path) -> dict[str, Any]:
     }
 
 
-def on_hosts(source: dict[str, Any], hosts: int) -> tuple[Any, HostEvaluation, list[int]]:
+def on_hosts(source: dict[str, Any], hosts: int) -> tuple[Any, EvaluationOnWorkers, list[int]]:
     """Return an experiment, its evaluation with each node posing as a host, and the hosts that each call reached."""
     experiment, reached = build_experiment(read(source, {})), []
 
@@ -78,7 +78,7 @@ def on_hosts(source: dict[str, Any], hosts: int) -> tuple[Any, HostEvaluation, l
             reached.append(len(arguments))
             return super().call_nodes(method, arguments)
 
-    return experiment, HostEvaluation(experiment, Grid(experiment.build_host_plan(), experiment.data, 8)), reached
+    return experiment, EvaluationOnWorkers(experiment, Grid(experiment.build_host_plan(), experiment.data, 8)), reached
 
 
 def evaluate(experiment: Any, run: Any = None) -> dict[str, float]:

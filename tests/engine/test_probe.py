@@ -14,7 +14,7 @@ import fedsim
 from fedsim.core import Cohort, ScenarioError
 from fedsim.core.contracts import Sums, Vector
 from fedsim.scenario import Scenario, from_dict
-from fedsim.server.probe import list_default_strategies
+from fedsim.server.probe import list_strategies_probed_by_default
 from fedsim.strategies import get_catalog, shorthands
 from fedsim.strategies.fedavg import FedAvg
 
@@ -153,8 +153,8 @@ def test_nonlinear_rule_cannot_be_probed_on_large_model(tmp_path: Path) -> None:
 
 
 def test_default_strategies_include_every_linear_rule() -> None:
-    shown = list_default_strategies({}, buffered=True)
-    assert {"fedbuff", "ace"} <= shown.keys() - list_default_strategies({}).keys()
+    shown = list_strategies_probed_by_default({}, buffered=True)
+    assert {"fedbuff", "ace"} <= shown.keys() - list_strategies_probed_by_default({}).keys()
     # Left out are the variants of fedavg that change local training, and the nonlinear rules.
     short = {module.name for module in iter_modules(shorthands.__path__)}
     others = {name for name, kind in get_catalog().items() if name in short or not getattr(kind, "linear", False)}

@@ -9,7 +9,7 @@ import pytest
 
 from fedsim.api import read
 from fedsim.cli import main
-from fedsim.study.profiling.profile import PHASE_DESCRIPTIONS, PHASES, Profile, profile_run
+from fedsim.study.profiling.profile import PHASE_DESCRIPTIONS, PHASES, RunTimeProfile, profile_run
 from fedsim.study.profiling.timeline import build_timeline_bars
 
 SCENARIO: dict[str, Any] = {
@@ -25,7 +25,7 @@ SCENARIO: dict[str, Any] = {
 }
 
 
-def adds_up(found: Profile) -> None:
+def adds_up(found: RunTimeProfile) -> None:
     for one in found.rounds:
         for phases in one.phases.values():
             assert sum(phases.values()) == pytest.approx(one.wall_s, rel=1e-6, abs=1e-4)

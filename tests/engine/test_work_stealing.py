@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 import fedsim
 from fedsim.api import read
-from fedsim.backends.hosted_grid import HostJob
+from fedsim.backends.hosted_grid import WorkerRoundJob
 from fedsim.backends.processes.grid import ProcessGrid
-from fedsim.backends.processes.work_stealing import MAX_STOLEN_CLIENTS, balance_load
+from fedsim.backends.processes.work_stealing import MAX_STOLEN_CLIENTS, balance_clients_across_workers
 from fedsim.core import LinearSum, Task
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.run import Run
@@ -46,7 +46,7 @@ def test_balancing_keeps_order_and_weights_and_never_adds_time(examples: list[in
     costs, ids = np.array(examples), np.arange(len(examples))
     own = {node: ids[node::nodes] for node in range(min(nodes, len(ids)))}
     tasks = {node: Task(1, np.zeros(1), some, {"sum": LinearSum(some + 0.5)}) for node, some in own.items()}
-    pieces = balance_load(tasks, {node: node % hosts for node in tasks}, hosts, costs.__getitem__)
+    pieces = balance_clients_across_workers(tasks, {node: node % hosts for node in tasks}, hosts, costs.__getitem__)
     assert [(node, c) for _, node, task in pieces for c in task.clients] == [(n, c) for n in own for c in own[n]]
     assert all((task.sums["sum"].fresh == task.clients + 0.5).all() for *_, task in pieces)
     taken = [(host, task) for host, node, task in pieces if task.clients[0] != node]
@@ -60,7 +60,9 @@ def test_balancing_keeps_order_and_weights_and_never_adds_time(examples: list[in
 def test_task_over_all_memories_is_not_split() -> None:
     ids = np.arange(6)
     task = Task(1, np.zeros(1), ids, {"sum": LinearSum(np.ones(6), over="all memories")}, all_clients=ids)
-    ((host, _, whole),) = balance_load({0: task}, {0: 0}, 2, lambda clients: np.full(len(clients), 100))
+    ((host, _, whole),) = balance_clients_across_workers(
+        {0: task}, {0: 0}, 2, lambda clients: np.full(len(clients), 100)
+    )
     assert (host, whole is task) == (0, True)
 
 
@@ -85,7 +87,7 @@ def run_on_two_hosts(
     """Run on two hosts; return the run, and the clients of each host in each round."""
     assignments, send_all = [], ProcessGrid.send_jobs
 
-    def noted(grid: ProcessGrid, jobs: list[HostJob]) -> None:
+    def noted(grid: ProcessGrid, jobs: list[WorkerRoundJob]) -> None:
         assignments.append(
             [sorted(c for _, clients in job.list_tasks_with_clients() for c in clients.tolist()) for job in jobs]
         )

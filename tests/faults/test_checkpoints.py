@@ -19,7 +19,7 @@ from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.engine.checkpoint.storage import write_checkpoint
 from fedsim.engine.run.run import execute_run, resume
 from fedsim.study.verify import verify
-from fedsim.system.remote_folder import CheckpointURL
+from fedsim.system.remote_folder import RemoteCheckpointFolder
 from tests.engine.matrix import full_except
 from tests.faults.helpers import assert_as_undisturbed, build_scenario, notices, undisturbed
 
@@ -186,7 +186,7 @@ def test_checkpoints_work_at_urls_and_other_folders(kind: str, strategy: str, tm
 
 
 def test_incomplete_remote_checkpoint_does_not_count_toward_keep(tmp_path: Path) -> None:
-    place = CheckpointURL(f"memory://{tmp_path}/kept")
+    place = RemoteCheckpointFolder(f"memory://{tmp_path}/kept")
 
     def save(round: int, at: Callable[[str], None] = lambda step: None) -> None:
         about: dict[str, Any] = {"run": "a", "round": round, "scenario_hash": "b", "versions": {}, "latest_results": {}}

@@ -17,7 +17,7 @@ import fedsim
 from fedsim.api import read
 from fedsim.cli import main
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.lane_batching import LaneSplitter
+from fedsim.clients.kernels.lane_batching import ClientsToLanesSplitter
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientError, FedsimError, NonFiniteError
 from fedsim.engine.experiment import build_experiment
@@ -102,7 +102,7 @@ def misbehave(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[LaneResult
 
         monkeypatch.setattr(Trainer, "train_lanes", faulty_train_lanes)
         # Turn off training across nodes, so that all clients go through `train_lanes`.
-        monkeypatch.setattr(LaneSplitter, "split_into_lanes", lambda *_: [])
+        monkeypatch.setattr(ClientsToLanesSplitter, "split_into_lanes", lambda *_: [])
 
     return install
 

@@ -21,7 +21,7 @@ from fedsim.api import read
 from fedsim.backends import hosted_grid
 from fedsim.backends.processes import hosts as process_hosts
 from fedsim.backends.processes.grid import ProcessGrid
-from fedsim.backends.processes.hosts import ProcessHosts
+from fedsim.backends.processes.hosts import WorkerProcessPool
 from fedsim.backends.processes.worker import Worker
 from fedsim.core import CapacityError, ClientError
 from fedsim.engine.run.run import execute_run
@@ -53,13 +53,13 @@ class Killer:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, plan: dict[tuple[str, int], tuple[Sequence[int], int]]) -> None:
         self.plan = dict(plan)
         self.pids: dict[int, int] = {}
-        ready = ProcessHosts._wait_for_host_startup
+        ready = WorkerProcessPool._wait_for_host_startup
 
-        def noted(hosts: ProcessHosts, host: int) -> str:
+        def noted(hosts: WorkerProcessPool, host: int) -> str:
             self.pids |= {host: hosts.processes[host].pid, -1: hosts._fork_server._process.pid}
             return ready(hosts, host)
 
-        monkeypatch.setattr(ProcessHosts, "_wait_for_host_startup", noted)
+        monkeypatch.setattr(WorkerProcessPool, "_wait_for_host_startup", noted)
 
     def at(self, point: str, round: int) -> None:
         """Send the signals that are planned for this point of this round."""
@@ -130,9 +130,9 @@ def test_host_that_dies_before_reply_is_read_is_replaced(
     # its sums are large, and stay with the host until they are read
     model = {"model": {"name": "mlp", "hidden": [512]}}
     killed: list[int] = []
-    opened = ProcessHosts._unpack_result
+    opened = WorkerProcessPool._unpack_result
 
-    def unread(hosts: ProcessHosts, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
+    def unread(hosts: WorkerProcessPool, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
         if not copy and not killed:  # the answer to a round's messages
             killed.append(hosts.processes[host].pid)
             os.kill(killed[0], signal.SIGKILL)
@@ -141,7 +141,7 @@ def test_host_that_dies_before_reply_is_read_is_replaced(
                 time.sleep(0.01)
         return opened(hosts, answer, host, copy=copy)
 
-    monkeypatch.setattr(ProcessHosts, "_unpack_result", unread)
+    monkeypatch.setattr(WorkerProcessPool, "_unpack_result", unread)
     alone = fedsim.run(build_scenario(strategy, **model), out=tmp_path / "alone")
     run = execute_run(read(build_scenario(strategy, **model, engine=TWO), {}), out=tmp_path / "a" / "run")
     assert killed

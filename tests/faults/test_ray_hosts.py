@@ -15,11 +15,11 @@ import pytest
 import fedsim
 from fedsim.api import read
 from fedsim.backends import hosted_grid
-from fedsim.backends.hosted_grid import HostJob
+from fedsim.backends.hosted_grid import WorkerRoundJob
 from fedsim.backends.ray import grid as ray_grid
 from fedsim.backends.ray import hosts as ray_hosts
 from fedsim.backends.ray.grid import RayGrid
-from fedsim.backends.ray.hosts import RayHosts
+from fedsim.backends.ray.hosts import RayActorPool
 from fedsim.backends.ray.session import RaySession, open_ray_session
 from fedsim.core import CapacityError, ClientError
 from fedsim.engine.run.run import execute_run
@@ -61,14 +61,14 @@ class Killer:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, plan: dict[tuple[str, int], tuple[Sequence[int], int]]) -> None:
         self.plan = dict(plan)
         self.pids: dict[int, int] = {}
-        ready = RayHosts._wait_for_host_startup
+        ready = RayActorPool._wait_for_host_startup
 
-        def noted(hosts: RayHosts, host: int) -> str:
+        def noted(hosts: RayActorPool, host: int) -> str:
             training = ready(hosts, host)
             self.pids[host] = hosts._pid_and_node_id[host][0]
             return training
 
-        monkeypatch.setattr(RayHosts, "_wait_for_host_startup", noted)
+        monkeypatch.setattr(RayActorPool, "_wait_for_host_startup", noted)
 
     def at(self, point: str, round: int) -> None:
         """Send the signals that are planned for this point of this round."""
@@ -109,7 +109,7 @@ def test_host_that_dies_before_reply_is_read_is_replaced(
     killed: list[int] = []
     whole = RayGrid.unpack_host_reply
 
-    def unread(grid: RayGrid, job: HostJob, answer: Any) -> Any:
+    def unread(grid: RayGrid, job: WorkerRoundJob, answer: Any) -> Any:
         if job.round == ROUND and not killed:
             process, _ = grid.hosts._pid_and_node_id[job.host]
             killed.append(process)

@@ -9,7 +9,7 @@ import pytest
 import ray as rays
 
 from fedsim.api import read
-from fedsim.backends.ray.hosts import RayHosts
+from fedsim.backends.ray.hosts import RayActorPool
 from fedsim.backends.ray.session import open_ray_session
 from fedsim.engine.run.run import execute_run
 from tests.faults.helpers import build_scenario
@@ -43,14 +43,14 @@ def slope(values: list[int]) -> float:
 @pytest.mark.parametrize("strategy", ["fedstale", "gossip"])
 def test_memory_does_not_grow_with_rounds(strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     places: dict[int, int] = {}
-    ready = RayHosts._wait_for_host_startup
+    ready = RayActorPool._wait_for_host_startup
 
-    def noted(hosts: RayHosts, host: int) -> str:
+    def noted(hosts: RayActorPool, host: int) -> str:
         training = ready(hosts, host)
         places[host] = hosts._pid_and_node_id[host][0]
         return training
 
-    monkeypatch.setattr(RayHosts, "_wait_for_host_startup", noted)
+    monkeypatch.setattr(RayActorPool, "_wait_for_host_startup", noted)
     samples: dict[str, list[int]] = {"driver": [], "host-0": [], "host-1": [], "store": []}
 
     def at(point: str, round: int) -> None:

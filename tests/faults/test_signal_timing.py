@@ -19,7 +19,7 @@ import pytest
 
 from fedsim.analysis.run_result import RunResult
 from fedsim.backends.hosted_grid import WorkerPoolGrid
-from fedsim.backends.processes.hosts import ProcessHosts
+from fedsim.backends.processes.hosts import WorkerProcessPool
 from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER, list_checkpoints
 from fedsim.engine.round import suspendable_run
 from fedsim.engine.round.server_loop import ServerLoop
@@ -31,7 +31,7 @@ from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.study import batched_runs
 from fedsim.study.lanes import execute_runs_in_shared_batches
-from fedsim.study.run_execution import SequentialRunner
+from fedsim.study.run_execution import SequentialScenarioRunner
 from fedsim.system.signals import Stopped, get_stop_signals
 from tests.engine.matrix import full_except
 
@@ -96,7 +96,7 @@ def test_signal_at_any_point_of_run_loop_saves_checkpoint(
     for number in count(1):
         injector, folders = SignalInjector(file, number), [tmp_path / str(number) / str(run) for run in range(runs)]
         generators = {
-            run: SequentialRunner(get_stop_signals()).run_pausing_each_round(scenario, folder)
+            run: SequentialScenarioRunner(get_stop_signals()).run_pausing_each_round(scenario, folder)
             for run, folder in enumerate(folders)
         }
         try:
@@ -118,7 +118,11 @@ def test_signal_at_any_point_of_run_loop_saves_checkpoint(
 
 @pytest.mark.parametrize(
     ("engine", "owner", "name"),
-    [("serial", session, "peak_rss_bytes"), ("processes", ProcessHosts, "close"), ("serial", session, "write_summary")],
+    [
+        ("serial", session, "peak_rss_bytes"),
+        ("processes", WorkerProcessPool, "close"),
+        ("serial", session, "write_summary"),
+    ],
 )
 @pytest.mark.usefixtures("quick_hosts")
 def test_signal_after_last_round_lets_run_complete(
@@ -164,12 +168,12 @@ def signalling(real: Callable[..., Any], due: Callable[[], object]) -> Callable[
     ("strategy", "phase", "owner", "name"),
     full_except(
         [
-            ("mifa", "choose", ProcessHosts, "_stop_host"),
-            ("mifa", "choose", ProcessHosts, "_fork_worker_process"),
-            ("mifa", "choose", ProcessHosts, "replace"),
+            ("mifa", "choose", WorkerProcessPool, "_stop_host"),
+            ("mifa", "choose", WorkerProcessPool, "_fork_worker_process"),
+            ("mifa", "choose", WorkerProcessPool, "replace"),
             ("mifa", "choose", WorkerPoolGrid, "replace_lost_hosts"),
-            ("gossip", "choose", ProcessHosts, "replace"),
-            ("gossip", "step", ProcessHosts, "_diagnose_worker_death"),  # The deferred signal replaces the error.
+            ("gossip", "choose", WorkerProcessPool, "replace"),
+            ("gossip", "step", WorkerProcessPool, "_diagnose_worker_death"),  # The deferred signal replaces the error.
         ],
         2,
         5,

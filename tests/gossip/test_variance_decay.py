@@ -11,8 +11,8 @@ import pytest
 from fedsim.clients.gossip.model_averaging import (
     ModelAveragingInputs,
     ParameterTensorSlices,
+    average_neighbor_models,
     compute_tensor_means_and_variances,
-    merge_models,
 )
 from fedsim.core import EnvironmentInfo, Layout
 from fedsim.graphs import topology as kinds
@@ -56,7 +56,7 @@ def merged(models: Models, mixed: SparseMixingMatrix, *, correct: bool) -> Model
         share, aim = mixed.weights[entries], mixed.targets[entries]
         made.append(ModelAveragingInputs(list(models[who]), found.means[who], found.variances[who], share, aim))
     out = np.empty_like(models)
-    merge_models(made, out, TENSORS, correct=correct)
+    average_neighbor_models(made, out, TENSORS, correct=correct)
     return out
 
 

@@ -1,4 +1,4 @@
-"""`DeviceArray` gives the values and dtypes that NumPy gives, without downloading its operands."""
+"""`NumpyLikeGpuArray` gives the values and dtypes that NumPy gives, without downloading its operands."""
 
 from copy import deepcopy
 
@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedsim.clients import device_arrays, storage_formats
-from fedsim.clients.device_arrays import ArrayDevice, DeviceArray
+from fedsim.clients.device_arrays import NumpyLikeGpuArray, TrainingDevice
 from fedsim.clients.gpu import get_gpu_memory_bytes
 from fedsim.clients.memory import Memory
 from fedsim.clients.random_projection import MAX_UNPROJECTED_SIZE, RandomProjection
@@ -53,15 +53,15 @@ def test_an_expression_stays_on_the_device_and_equals_numpy(name, monkeypatch):
     monkeypatch.setattr(device_arrays, "FLOAT64_CHUNK_BYTES", 8 * 4 * 16)  # The reductions take four parts.
     expected = EXPRESSIONS[name](ROWS.copy())
     with monkeypatch.context() as patch:
-        patch.setattr(DeviceArray, "__array__", lambda *_, **__: pytest.fail("an operand was downloaded"))
-        found = EXPRESSIONS[name](ArrayDevice("cuda").move_array(ROWS))
-    assert isinstance(found, DeviceArray)
+        patch.setattr(NumpyLikeGpuArray, "__array__", lambda *_, **__: pytest.fail("an operand was downloaded"))
+        found = EXPRESSIONS[name](TrainingDevice("cuda").move_array(ROWS))
+    assert isinstance(found, NumpyLikeGpuArray)
     assert found.dtype == expected.dtype
     np.testing.assert_allclose(np.asarray(found), expected, rtol=1e-6 if expected.dtype == np.float32 else 1e-12)
 
 
 def test_other_functions_run_on_the_cpu_and_no_write_is_lost():
-    rows = ArrayDevice("cuda").move_array(ROWS)
+    rows = TrainingDevice("cuda").move_array(ROWS)
     assert np.array_equal(np.median(rows, axis=0), np.median(ROWS, axis=0))
     assert rows.mean() == ROWS.mean()
     host = ROWS.copy()
@@ -76,23 +76,23 @@ def test_other_functions_run_on_the_cpu_and_no_write_is_lost():
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "int8"])
 def test_storage_formats_give_the_same_results_as_on_the_cpu(dtype):
-    number_format, clients = storage_formats.StorageFormat(dtype, 50, 3, "delta"), np.array([0, 5, 6, 900])
+    number_format, clients = storage_formats.ClientVectorStorageFormat(dtype, 50, 3, "delta"), np.array([0, 5, 6, 900])
     rows = ROWS * np.array([[1], [0], [1e-20], [1e20]], np.float32)
-    stored = number_format.encode(ArrayDevice("cuda").move_array(rows), clients, 2)
+    stored = number_format.encode(TrainingDevice("cuda").move_array(rows), clients, 2)
     expected = number_format.encode(rows, clients, 2)
-    assert isinstance(stored, DeviceArray)
+    assert isinstance(stored, NumpyLikeGpuArray)
     assert np.array_equal(np.asarray(stored), expected)
     assert np.array_equal(np.asarray(number_format.decode(stored)), number_format.decode(expected))
 
 
 def test_the_sketch_equals_that_of_the_cpu():
-    gpu, sketch = ArrayDevice("cuda"), RandomProjection(1, MAX_UNPROJECTED_SIZE + 1)
+    gpu, sketch = TrainingDevice("cuda"), RandomProjection(1, MAX_UNPROJECTED_SIZE + 1)
     rows = np.random.default_rng(1).standard_normal((2, MAX_UNPROJECTED_SIZE + 1)).astype(np.float32)
     np.testing.assert_allclose(sketch.to_device(gpu).apply(gpu.move_array(rows)), sketch.apply(rows), atol=1e-12)
 
 
 def test_a_cached_upload_follows_the_values_and_not_the_object():
-    gpu, values = ArrayDevice("cuda"), np.zeros(3, np.float32)
+    gpu, values = TrainingDevice("cuda"), np.zeros(3, np.float32)
     first = gpu.move_array_or_reuse_copy("model", values)
     assert gpu.move_array_or_reuse_copy("model", values.copy()) is first
     values[1] = -0.0
@@ -104,7 +104,7 @@ def test_a_cached_upload_follows_the_values_and_not_the_object():
 @pytest.mark.parametrize("tier", ["ram", "disk"])
 def test_stored_rows_fill_half_of_the_gpu_and_then_spill(tier, tmp_path, monkeypatch):
     monkeypatch.setattr("fedsim.clients.memory.BLOCK_ROWS", 2)
-    gpu, size, clients = ArrayDevice("cuda"), 10_000, np.arange(7)
+    gpu, size, clients = TrainingDevice("cuda"), 10_000, np.arange(7)
     rows = np.random.default_rng(2).standard_normal((7, size)).astype(np.float32)
     path, block = tmp_path / "rows" if tier == "disk" else None, 2 * 4 * size
     memory, uploaded = Memory(size, path=path, device=gpu), gpu.move_array(rows)
@@ -120,5 +120,5 @@ def test_stored_rows_fill_half_of_the_gpu_and_then_spill(tier, tmp_path, monkeyp
     for one in (memory, restored):
         for wanted in (clients, clients[-2:]):
             _, found = one.read(wanted)
-            assert isinstance(found, DeviceArray)
+            assert isinstance(found, NumpyLikeGpuArray)
             assert np.array_equal(np.asarray(found), rows[wanted])

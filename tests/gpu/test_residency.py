@@ -103,7 +103,7 @@ def test_spilling_stored_updates_changes_no_result(tier, monkeypatch):
     monkeypatch.setattr("fedsim.clients.memory.BLOCK_ROWS", 2)
     answers = iter([True, False] * 1000)  # Every second block finds room on the GPU.
     monkeypatch.setattr(
-        device_arrays.ArrayDevice, "has_free_memory", lambda self, nbytes: self.is_gpu and next(answers)
+        device_arrays.TrainingDevice, "has_free_memory", lambda self, nbytes: self.is_gpu and next(answers)
     )
     spilled = run(source)
     assert (spilled["params_sha256"], spilled["final"]) == (resident["params_sha256"], resident["final"])

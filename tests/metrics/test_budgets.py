@@ -5,7 +5,7 @@ import pytest
 
 import fedsim
 from fedsim.analysis.comparison import build_comparison_tables
-from fedsim.analysis.curves.plot import CurveFigure
+from fedsim.analysis.curves.plot import MetricCurvesFigure
 from fedsim.analysis.figures import MetricSubplot
 from fedsim.analysis.frames import open_database_for_reading
 from fedsim.analysis.report import build_report
@@ -41,7 +41,7 @@ def test_seeds_are_averaged_at_equal_times_and_not_in_equal_rounds():
     curve = time.build_mean_curves_plot().curves["rounds"]
     assert curve.rounds[-1] == 40
     np.testing.assert_allclose([curve.low, curve.high], [curve.rounds / 100] * 2, atol=1e-12)
-    assert (time.largest_budget_of_all_runs, updates.largest_budget_of_all_runs) == (40, 10)
+    assert (time.max_budget_reached_by_all_runs, updates.max_budget_reached_by_all_runs) == (40, 10)
     # After 10 updates, the seeds of `rounds` are at 20 and 60 seconds, and those of `steps` at 10.
     assert [row[1].split()[0] for row in updates.tabulate_at_equal_budget("rounds").rows] == ["0.4", "0.1"]
     costs = time.tabulate_cost_to_target("rounds", 0.45).rows
@@ -86,11 +86,13 @@ def test_comparisons_reports_and_figures_use_the_axes(tmp_path):
         "devices": {"steps_per_s": [2.0, 1.0], "up_bytes_per_s": 1e12, "down_bytes_per_s": 1e12},
     }
     found = fedsim.compare(scenario, ["fedavg", "mifa"], seeds=2, out=tmp_path, parallel=1)
-    assert [curves.largest_budget_of_all_runs for curves in found.budget_curves] == pytest.approx([8.0, 8.0])
+    assert [curves.max_budget_reached_by_all_runs for curves in found.curves_by_time_and_updates] == pytest.approx(
+        [8.0, 8.0]
+    )
     assert sum("after 8 simulated seconds" in table.title for table in build_comparison_tables(found)) == 1
     with open_database_for_reading(tmp_path) as store:
         rows = tuple(store.runs([entry.outcome.summary["run"] for entry in found.entries]))
         for panels in (found.panels, build_report(store, rows).panels):
             assert {"virtual_s", "client_updates"} <= {getattr(panel, "x_axis", None) for panel in panels}
-        (panel,) = CurveFigure(store, rows, Figure(x="client_updates")).panels
+        (panel,) = MetricCurvesFigure(store, rows, Figure(x="client_updates")).panels
     assert [curve.rounds[-1] for curve in panel.curves.values()] == [8, 8]

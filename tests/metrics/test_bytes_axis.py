@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 
 import fedsim
 from fedsim.analysis.confidence_bands import compute_confidence_band
-from fedsim.analysis.curves.x_axis import plot_against_bytes
+from fedsim.analysis.curves.x_axis import plot_against_bytes_sent
 from fedsim.analysis.figures import MetricSubplot, draw_panel_grid, render_panels_png
 from fedsim.analysis.page.page import page
 
@@ -31,7 +31,7 @@ def sent(each: float) -> Any:
 
 
 def test_curves_are_plotted_against_cumulative_bytes() -> None:
-    moved = plot_against_bytes(panel("whole", "coded"), {"whole": sent(1e6), "coded": sent(1e4)})
+    moved = plot_against_bytes_sent(panel("whole", "coded"), {"whole": sent(1e6), "coded": sent(1e4)})
     assert moved is not None
     assert moved.title == "test accuracy over bytes"
     np.testing.assert_allclose(moved.curves["whole"].rounds, [0, 4e6, 8e6])  # means of two seeds
@@ -42,9 +42,9 @@ def test_curves_are_plotted_against_cumulative_bytes() -> None:
 
 
 def test_equal_traffic_gets_no_plot_against_bytes() -> None:
-    assert plot_against_bytes(panel("a", "b"), {"a": sent(1e6), "b": sent(1e6)}) is None
-    assert plot_against_bytes(panel("a"), {"a": sent(1e6)}) is None
-    assert plot_against_bytes(panel("a", "b"), {"a": sent(1e6), "b": []}) is None
+    assert plot_against_bytes_sent(panel("a", "b"), {"a": sent(1e6), "b": sent(1e6)}) is None
+    assert plot_against_bytes_sent(panel("a"), {"a": sent(1e6)}) is None
+    assert plot_against_bytes_sent(panel("a", "b"), {"a": sent(1e6), "b": []}) is None
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from fedsim.analysis.cards.claims import check_claim, check_rounds_to_target_claim
+from fedsim.analysis.cards.claims import check_paper_claim, check_rounds_to_target_claim
 from fedsim.analysis.paired_statistics import RoundsToTarget
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim
 
@@ -39,19 +39,19 @@ def claim(**given: Any) -> Claim:
     ],
 )
 def test_the_verdict_follows_from_the_side_of_the_interval(given: dict[str, Any], verdict: str) -> None:
-    assert check_claim(claim(**given), BETTER, BASE).verdict == verdict
+    assert check_paper_claim(claim(**given), BETTER, BASE).verdict == verdict
 
 
 def test_one_seed_leaves_a_claim_undecided() -> None:
-    result = check_claim(claim(above="b"), [0.99], [0.01])
+    result = check_paper_claim(claim(above="b"), [0.99], [0.01])
     assert (result.verdict, result.difference.count, bool(result.note)) == ("undecided", 1, True)
-    unmeasured = check_claim(claim(above="b"), [float("nan")] * 3, BASE)
+    unmeasured = check_paper_claim(claim(above="b"), [float("nan")] * 3, BASE)
     assert (unmeasured.verdict, unmeasured.difference.count) == ("undecided", 0)
     assert unmeasured.note not in ("", result.note)
 
 
 def test_failed_seed_is_excluded_from_both_sides() -> None:
-    result = check_claim(claim(above="b"), [*BETTER, float("nan")], [*BASE, 0.1])
+    result = check_paper_claim(claim(above="b"), [*BETTER, float("nan")], [*BASE, 0.1])
     assert (result.verdict, result.difference.count, result.note.startswith("1 seed ")) == ("holds", 3, True)
 
 

@@ -13,7 +13,7 @@ from fedsim.cli import main
 from fedsim.metrics import METRICS, Evaluated, RunEnded
 from fedsim.metrics.registry import MAIN_METRICS, get_display_name
 from fedsim.metrics.sinks.console import ConsoleSink
-from fedsim.service.assets import MetricNamesScript
+from fedsim.service.assets import MetricNamesJavaScriptFile
 from fedsim.store.database import Store
 from tests.metrics.conftest import done, started
 
@@ -53,7 +53,7 @@ def test_reports_and_comparisons_use_the_same_labels() -> None:
 
 
 def test_dashboard_uses_display_names() -> None:
-    page = MetricNamesScript("fedsim.metrics", "words.js")  # not cached: other tests register more metrics
+    page = MetricNamesJavaScriptFile("fedsim.metrics", "words.js")  # not cached: other tests register more metrics
     match = re.fullmatch(r"export const TITLES = (\{.*\});\n", page.content.decode())
     assert match is not None
     assert json.loads(match[1]) == {name: get_display_name(name) for name in METRICS}

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fedsim.analysis.curves.plot import CurveFigure, write_study_figure
+from fedsim.analysis.curves.plot import MetricCurvesFigure, write_study_figure
 from fedsim.analysis.run_result import RunResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
@@ -52,14 +52,14 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Store:
 def test_byte_axis_is_cumulative_and_time_axis_is_not(store: Store) -> None:
     rows = tuple(row for row in store.runs() if "0.1" in row.run)
     for x, places in (("bytes_up", [0, 10, 40]), ("virtual_s", [0, 0.5, 1]), ("round", [0, 1, 2])):
-        (panel,) = CurveFigure(store, rows, Figure(x=x, y=("test_loss",))).panels
+        (panel,) = MetricCurvesFigure(store, rows, Figure(x=x, y=("test_loss",))).panels
         assert [*panel.curves] == ["fedavg", "mifa"]
         assert panel.curves["mifa"].rounds.tolist() == places
         assert panel.curves["mifa"].mean.tolist() == [8, 4, 2]
 
 
 def test_panels_option_draws_one_panel_per_value(store: Store) -> None:
-    found = CurveFigure(store, tuple(store.runs()), Figure(panels="client.lr"))
+    found = MetricCurvesFigure(store, tuple(store.runs()), Figure(panels="client.lr"))
     assert [(panel.title, [*panel.curves]) for panel in found.panels] == [
         ("test loss, lr 0.1", ["fedavg", "mifa"]),
         ("test loss, lr 0.2", ["fedavg", "mifa"]),
@@ -70,7 +70,7 @@ def test_panels_option_draws_one_panel_per_value(store: Store) -> None:
 def test_study_figure_shows_only_its_own_runs(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = Path("runs/study")  # Earlier studies used the same folder.
     folder.mkdir()
-    monkeypatch.setattr(CurveFigure, "render", lambda drawn, _: " ".join(row.run for row in drawn.rows).encode())
+    monkeypatch.setattr(MetricCurvesFigure, "render", lambda drawn, _: " ".join(row.run for row in drawn.rows).encode())
     write_study_figure(folder, [RunResult(folder, "completed", {"run": "mifa-1-0.1", "store": "fedsim.db"})], Figure())
     assert (folder / "figure.pdf").read_text() == "mifa-1-0.1"
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.core import ScenarioError
-from fedsim.metrics.spool import SPOOL_FILE, Spool
+from fedsim.metrics.spool import SPOOL_FILE, UndeliveredEventFile
 from fedsim.store.database import Store
 from fedsim.store.engines import JOURNAL_VARIABLE
 from fedsim.store.sink import DatabaseSink, write_spool_file_to_database
@@ -135,7 +135,7 @@ def test_local_only_locks_are_replaced_by_a_lock_folder(
 
 def test_without_locks_a_running_runs_spool_is_not_delivered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = mount_as("lustre", "rw,localflock", tmp_path, monkeypatch)
-    spool = Spool(folder / SPOOL_FILE, str(folder / "fedsim.db"))
+    spool = UndeliveredEventFile(folder / SPOOL_FILE, str(folder / "fedsim.db"))
     spool.append([started(), done(1)])
     spool.close()  # its owner's lock is on another machine
     (folder / ".lock").touch()

@@ -16,38 +16,38 @@ from fedsim.analysis.paired_statistics import (
     adjust_p_values_by_holm,
     compute_extra_rounds_to_target,
     compute_median_rounds_to_target,
+    compute_t_confidence_interval,
+    compute_t_critical_value,
     log_rank_p_value,
     log_rank_test,
     paired_difference,
     rounds_to_target,
-    t_interval,
-    t_quantile,
 )
 
 
 @pytest.mark.parametrize(("count", "quantile"), [(2, 12.706), (3, 4.303), (5, 2.776), (10, 2.262), (31, 2.042)])
 def test_quantiles_are_those_of_the_printed_table(count: int, quantile: float) -> None:
-    assert t_quantile(count) == pytest.approx(quantile, abs=5e-4)
+    assert compute_t_critical_value(count) == pytest.approx(quantile, abs=5e-4)
 
 
 def test_the_interval_is_the_mean_plus_and_minus_t_standard_errors() -> None:
-    found = t_interval([2.0, 4.0, 4.0, 4.0, 6.0])  # mean 4, squares 4 + 0 + 0 + 0 + 4, s^2 = 8 / 4
+    found = compute_t_confidence_interval([2.0, 4.0, 4.0, 4.0, 6.0])  # mean 4, squares 4 + 0 + 0 + 0 + 4, s^2 = 8 / 4
     assert found.mean == 4.0
     assert found.half_width == pytest.approx(2.7764451 * sqrt(2.0) / sqrt(5.0))
     assert (found.low + found.high) / 2 == pytest.approx(4.0)
 
 
 def test_one_seed_has_a_mean_and_no_interval() -> None:
-    found = t_interval([3.0])
+    found = compute_t_confidence_interval([3.0])
     assert (found.mean, found.count) == (3.0, 1)
     assert isnan(found.low)
     assert isnan(found.high)
 
 
 def test_non_finite_values_are_excluded_from_intervals() -> None:
-    assert t_interval([1.0, nan, 3.0, float("inf")]).count == 2
-    assert t_interval([1.0, nan, 3.0]).mean == 2.0
-    assert isnan(t_interval([nan]).mean)
+    assert compute_t_confidence_interval([1.0, nan, 3.0, float("inf")]).count == 2
+    assert compute_t_confidence_interval([1.0, nan, 3.0]).mean == 2.0
+    assert isnan(compute_t_confidence_interval([nan]).mean)
 
 
 def test_pairing_removes_variation_shared_by_seeds() -> None:
@@ -55,8 +55,8 @@ def test_pairing_removes_variation_shared_by_seeds() -> None:
     found = paired_difference(seeds + extra, seeds)  # mean 1.5, s^2 = 1/3, s / sqrt(4) = 0.2887
     assert found.mean == 1.5
     assert found.half_width == pytest.approx(3.182446 * sqrt(1 / 3) / 2)
-    assert found.significant_direction == "above"
-    apart = t_interval(seeds + extra)
+    assert found.sign_if_significant == "above"
+    apart = compute_t_confidence_interval(seeds + extra)
     assert apart.half_width > 50 * found.half_width
 
 
@@ -75,18 +75,18 @@ def test_unpaired_seeds_are_excluded() -> None:
 
 def test_equal_runs_have_zero_difference() -> None:
     found = paired_difference([1.0, 2.0, 3.0], [1.0, 2.0, 3.0])
-    assert (found.mean, found.low, found.high, found.p_value, found.significant_direction) == (0.0, 0.0, 0.0, 1.0, "")
+    assert (found.mean, found.low, found.high, found.p_value, found.sign_if_significant) == (0.0, 0.0, 0.0, 1.0, "")
 
 
 def test_constant_difference_has_p_value_zero() -> None:
     found = paired_difference([2.0, 3.0], [1.0, 2.0])
-    assert (found.mean, found.p_value, found.significant_direction) == (1.0, 0.0, "above")
+    assert (found.mean, found.p_value, found.sign_if_significant) == (1.0, 0.0, "above")
 
 
 def test_a_difference_of_one_seed_has_no_verdict() -> None:
     found = paired_difference([2.0], [1.0])
     assert isinstance(found, PairedDifference)
-    assert found.significant_direction == ""
+    assert found.sign_if_significant == ""
     assert isnan(found.p_value)
 
 
@@ -189,7 +189,7 @@ def test_a_band_is_the_interval_of_every_round() -> None:
     values = [np.array([1.0, 5.0]), np.array([2.0, 5.0]), np.array([3.0, 5.0])]
     found = compute_confidence_band([(rounds, one) for one in values])
     assert found.mean.tolist() == [2.0, 5.0]
-    expected = t_interval([1.0, 2.0, 3.0])
+    expected = compute_t_confidence_interval([1.0, 2.0, 3.0])
     assert found.low[0] == pytest.approx(expected.low)
     assert found.high.tolist() == pytest.approx([expected.high, 5.0])
 

@@ -13,9 +13,9 @@ import pytest
 
 from fedsim.core import ScenarioError
 from fedsim.metrics import Event, RoundDone, RunEnded
-from fedsim.metrics.recorder import Recorder
+from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.sinks.base import Sink
-from fedsim.metrics.spool import Spool
+from fedsim.metrics.spool import UndeliveredEventFile
 from fedsim.store.database import Store
 from fedsim.store.sink import DatabaseSink
 from tests.metrics.conftest import done, started
@@ -32,7 +32,7 @@ def expected(rounds: int) -> Table:
     return [("a", r, "train_loss", 1.0 / r) for r in range(1, rounds + 1)]
 
 
-def emit_rounds(recorder: Recorder, first: int, last: int) -> None:
+def emit_rounds(recorder: RunEventRecorder, first: int, last: int) -> None:
     for r in range(first, last + 1):
         recorder.emit(done(r))
 
@@ -121,7 +121,7 @@ class FailingSink(RecordingSink):
 
 def test_flush_waits_for_every_sink() -> None:
     sinks = [RecordingSink(), RecordingSink()]
-    with Recorder(sinks) as recorder:
+    with RunEventRecorder(sinks) as recorder:
         emit_rounds(recorder, 1, 100)
         assert recorder.flush()
         assert [[e.round for e in sink.received if isinstance(e, RoundDone)] for sink in sinks] == [
@@ -131,7 +131,7 @@ def test_flush_waits_for_every_sink() -> None:
 
 def test_close_delivers_all_events_and_closes_the_sinks() -> None:
     sink = RecordingSink()
-    recorder = Recorder([sink])
+    recorder = RunEventRecorder([sink])
     emit_rounds(recorder, 1, 5)
     assert recorder.close()
     assert recorder.close()
@@ -140,13 +140,13 @@ def test_close_delivers_all_events_and_closes_the_sinks() -> None:
 
 
 def test_emit_rejects_an_unregistered_metric() -> None:
-    with Recorder([]) as recorder, pytest.raises(AssertionError, match="no_such_metric"):
+    with RunEventRecorder([]) as recorder, pytest.raises(AssertionError, match="no_such_metric"):
         recorder.emit(done(1, no_such_metric=1.0))
 
 
 def test_failing_sink_is_disabled_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     good = RecordingSink()
-    with Recorder([FailingSink(), good]) as recorder:
+    with RunEventRecorder([FailingSink(), good]) as recorder:
         emit_rounds(recorder, 1, 1)
         recorder.flush()
         emit_rounds(recorder, 2, 2)
@@ -157,7 +157,7 @@ def test_failing_sink_is_disabled_with_one_warning(caplog: pytest.LogCaptureFixt
 
 def test_hanging_sink_does_not_block_and_its_events_are_rescued() -> None:
     sink = HangingSink()
-    recorder = Recorder([sink])
+    recorder = RunEventRecorder([sink])
     emit_rounds(recorder, 1, 1)
     assert sink.entered.wait(30)
     emit_rounds(recorder, 2, 50)
@@ -170,7 +170,7 @@ def test_hanging_sink_does_not_block_and_its_events_are_rescued() -> None:
 def test_successful_run_is_stored_without_a_spool(
     database: Callable[[], DatabaseSink], file: Path, spool: Path
 ) -> None:
-    with Recorder([database()]) as recorder:
+    with RunEventRecorder([database()]) as recorder:
         recorder.emit(started())
         emit_rounds(recorder, 1, 20)
         recorder.flush()
@@ -183,7 +183,7 @@ def test_successful_run_is_stored_without_a_spool(
 
 @pytest.mark.slow
 def test_a_run_on_postgresql_is_in_the_store(address: str, tmp_path: Path) -> None:
-    with Recorder([DatabaseSink(address, tmp_path / "spool.jsonl")]) as recorder:
+    with RunEventRecorder([DatabaseSink(address, tmp_path / "spool.jsonl")]) as recorder:
         recorder.emit(started())
         emit_rounds(recorder, 1, 20)
     assert table(address) == expected(20)
@@ -196,7 +196,7 @@ def test_events_are_spooled_while_the_store_is_locked(
     lock: Callable[[], Callable[[], None]],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    with Recorder([database()]) as recorder:
+    with RunEventRecorder([database()]) as recorder:
         recorder.emit(started())
         emit_rounds(recorder, 1, 5)
         recorder.flush()
@@ -222,7 +222,7 @@ def test_next_run_delivers_the_spool_of_a_locked_store(
 ) -> None:
     Store(file).close()
     release = lock()
-    with Recorder([database()]) as recorder:
+    with RunEventRecorder([database()]) as recorder:
         recorder.emit(started())
         emit_rounds(recorder, 1, 10)
     assert caplog.records[-1].levelname == "WARNING"
@@ -240,7 +240,7 @@ def test_next_run_delivers_the_spool_of_a_locked_store(
 @pytest.mark.parametrize("runs", ["study", "../elsewhere"])
 def test_spool_in_a_study_or_another_folder_is_delivered(file: Path, runs: str) -> None:
     (file.parent / runs / "one").mkdir(parents=True)
-    left = Spool(file.parent / runs / "one" / "spool.jsonl", str(file))
+    left = UndeliveredEventFile(file.parent / runs / "one" / "spool.jsonl", str(file))
     left.append([started(), done(1)])
     left.close()
     neighbor = DatabaseSink(file, file.parent / ("two" if runs == "study" else f"{runs}/two") / "spool.jsonl")
@@ -250,7 +250,7 @@ def test_spool_in_a_study_or_another_folder_is_delivered(file: Path, runs: str) 
 
 
 def test_spool_for_another_store_is_not_delivered(file: Path, spool: Path) -> None:
-    elsewhere = Spool(spool, "postgresql://db/fedsim")
+    elsewhere = UndeliveredEventFile(spool, "postgresql://db/fedsim")
     elsewhere.append([started(), done(1)])
     elsewhere.close()
     neighbor = DatabaseSink(file, file.parent / "two" / "spool.jsonl")
@@ -262,10 +262,10 @@ def test_spool_for_another_store_is_not_delivered(file: Path, spool: Path) -> No
 def test_resumed_run_delivers_its_old_spool_first(
     database: Callable[[], DatabaseSink], file: Path, spool: Path
 ) -> None:
-    before = Spool(spool)
+    before = UndeliveredEventFile(spool)
     before.append([started(), done(1), done(2, train_loss=9.0), done(3, train_loss=9.0)])
     before.close()
-    with Recorder([database()]) as recorder:
+    with RunEventRecorder([database()]) as recorder:
         recorder.emit(started())
         recorder.discard_rounds_after("a", 1)
         emit_rounds(recorder, 2, 3)
@@ -279,7 +279,7 @@ def test_damaged_store_warns_once_and_spools_events(
     database: Callable[[], DatabaseSink], file: Path, spool: Path, content: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     file.write_bytes(content)
-    with Recorder([database()]) as recorder:
+    with RunEventRecorder([database()]) as recorder:
         recorder.emit(started())
         emit_rounds(recorder, 1, 3)
         recorder.flush()
@@ -288,14 +288,14 @@ def test_damaged_store_warns_once_and_spools_events(
     assert caplog.text.count("not a database") + caplog.text.count("malformed") == 1  # SQLite's own messages
     file.unlink()
     found: list[Event] = []
-    assert Spool(spool).deliver_buffered_events(found.extend) == 7
+    assert UndeliveredEventFile(spool).deliver_buffered_events(found.extend) == 7
 
 
 def test_events_are_spooled_if_the_store_is_a_folder(
     database: Callable[[], DatabaseSink], file: Path, spool: Path
 ) -> None:
     file.mkdir()
-    with Recorder([database()]) as recorder:
+    with RunEventRecorder([database()]) as recorder:
         recorder.emit(started())
     assert spool.exists()
 
@@ -305,7 +305,7 @@ def test_events_are_spooled_if_the_store_is_newer(
 ) -> None:
     with Store(file) as store, store.write_transaction() as connection:
         connection.exec_driver_sql("UPDATE fedsim_schema SET version = 2")
-    with Recorder([database()]) as recorder:
+    with RunEventRecorder([database()]) as recorder:
         recorder.emit(started())
     assert "schema version 2" in caplog.text
     assert spool.exists()
@@ -375,7 +375,7 @@ def test_events_are_spooled_if_the_server_is_unreachable(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, closed_address: str
 ) -> None:
     spool = tmp_path / "spool.jsonl"
-    with Recorder([DatabaseSink(f"postgresql://fedsim:secret@{closed_address}/none", spool)]) as recorder:
+    with RunEventRecorder([DatabaseSink(f"postgresql://fedsim:secret@{closed_address}/none", spool)]) as recorder:
         recorder.emit(started())
     assert spool.exists()
     assert "secret" not in caplog.text
@@ -386,7 +386,7 @@ def test_sixteen_recorders_start_one_store_together(tmp_path: Path) -> None:
     folders = [tmp_path / "runs" / str(k) for k in range(16)]
     for folder in folders:
         folder.mkdir(parents=True)
-    recorders = [Recorder([DatabaseSink(file, folder / "spool.jsonl")]) for folder in folders]
+    recorders = [RunEventRecorder([DatabaseSink(file, folder / "spool.jsonl")]) for folder in folders]
     for k, recorder in enumerate(recorders):
         recorder.emit(started(str(k)))
         recorder.emit(done(1, str(k)))
@@ -424,7 +424,7 @@ def test_flushed_events_survive_a_kill_exactly_once(
     release = lock() if locked else lambda: None
     assert subprocess.run([sys.executable, "-c", KILLED, file, spool], timeout=60).returncode == -9
     release()
-    with Recorder([database()]) as recorder:
+    with RunEventRecorder([database()]) as recorder:
         recorder.emit(started())
         recorder.discard_rounds_after("a", 8)
         emit_rounds(recorder, 9, 12)

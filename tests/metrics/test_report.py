@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedsim.analysis.curves.plot import CurveFigure
+from fedsim.analysis.curves.plot import MetricCurvesFigure
 from fedsim.analysis.figures import ForestPlot
 from fedsim.analysis.paired_statistics import paired_difference
 from fedsim.analysis.report import Report, build_report
@@ -87,7 +87,7 @@ def test_diverged_and_superseded_runs_are_excluded(tmp_path: Path) -> None:
     assert report.compute_final_metric_values("test_accuracy") == [{1: 0.9, 2: 0.6, 3: 0.6}, {1: 0.7, 2: 0.7}]
     assert report.excluded_runs_note == "fedavg: 1 superseded; fedstale: 1 diverged"
     assert report.settings_table.rows[1] == ("not counted", "1 superseded", "1 diverged")
-    (panel,) = CurveFigure(store, tuple(store.runs()), Figure(y=("test_accuracy",))).panels
+    (panel,) = MetricCurvesFigure(store, tuple(store.runs()), Figure(y=("test_accuracy",))).panels
     assert [curve.count.tolist()[-1] for curve in panel.curves.values()] == [3, 2]
     assert panel.curves["fedavg"].mean[-1] == pytest.approx(0.7)
 

@@ -9,7 +9,7 @@ import pytest
 
 from fedsim.core import DiskError
 from fedsim.metrics import list_csv_columns
-from fedsim.metrics.rounds_csv import RoundsCsv
+from fedsim.metrics.rounds_csv import RoundsCsvWriter
 
 COLUMNS = list_csv_columns(["cohort_size", "train_loss", "test_loss"])
 
@@ -24,7 +24,7 @@ def rows(path: Path) -> list[str]:
 
 
 class Opening(Protocol):
-    def __call__(self, rounds: int = 0, columns: tuple[str, ...] = COLUMNS) -> RoundsCsv: ...
+    def __call__(self, rounds: int = 0, columns: tuple[str, ...] = COLUMNS) -> RoundsCsvWriter: ...
 
 
 @pytest.fixture
@@ -32,13 +32,13 @@ def opened(path: Path) -> Iterator[Opening]:
     """A function that opens the file and adds some rounds. The file is closed after the test."""
     with ExitStack() as stack:
 
-        def opening(rounds: int = 0, columns: tuple[str, ...] = COLUMNS) -> RoundsCsv:
-            return fill(stack.enter_context(RoundsCsv(path, columns)), rounds)
+        def opening(rounds: int = 0, columns: tuple[str, ...] = COLUMNS) -> RoundsCsvWriter:
+            return fill(stack.enter_context(RoundsCsvWriter(path, columns)), rounds)
 
         yield opening
 
 
-def fill(file: RoundsCsv, rounds: int) -> RoundsCsv:
+def fill(file: RoundsCsvWriter, rounds: int) -> RoundsCsvWriter:
     for r in range(1, rounds + 1):
         file.add(r, {"cohort_size": r, "train_loss": 1 / r})
     return file
@@ -95,7 +95,7 @@ def test_truncate_keeps_rounds_up_to_the_checkpoint(opened: Opening, path: Path)
     opened(4).close()
     file = opened()
     assert file.last_written_round == 4
-    file.truncate(2)
+    file.remove_rounds_after(2)
     assert (file.last_written_round, len(rows(path))) == (2, 3)
     file.add(3, {"train_loss": 0.5})
     assert rows(path)[1:] == ["1,1,1.0,", "2,2,0.5,", "3,,0.5,"]
@@ -104,7 +104,7 @@ def test_truncate_keeps_rounds_up_to_the_checkpoint(opened: Opening, path: Path)
 def test_truncate_drops_pending_rows(opened: Opening, path: Path) -> None:
     file = opened(2)
     file.add(3, {"train_loss": 1.0}, awaits_evaluation=True)
-    file.truncate(2)
+    file.remove_rounds_after(2)
     file.add(3, {"train_loss": 4.0})
     assert rows(path)[3:] == ["3,,4.0,"]
 
@@ -112,10 +112,10 @@ def test_truncate_drops_pending_rows(opened: Opening, path: Path) -> None:
 def test_a_resumed_run_has_the_same_bytes_as_an_undisturbed_one(opened: Opening, path: Path, tmp_path: Path) -> None:
     opened(3).close()
     file = opened()
-    file.truncate(1)
+    file.remove_rounds_after(1)
     for r in (2, 3):
         file.add(r, {"cohort_size": r, "train_loss": 1 / r})
-    with RoundsCsv(tmp_path / "undisturbed.csv", COLUMNS) as undisturbed:
+    with RoundsCsvWriter(tmp_path / "undisturbed.csv", COLUMNS) as undisturbed:
         fill(undisturbed, 3)
     assert path.read_bytes() == (tmp_path / "undisturbed.csv").read_bytes()
 
@@ -136,7 +136,7 @@ def test_new_columns_after_resume_are_empty_in_old_rows(opened: Opening, path: P
 
 
 def test_full_disk_raises_disk_error() -> None:
-    file = RoundsCsv.__new__(RoundsCsv)
+    file = RoundsCsvWriter.__new__(RoundsCsvWriter)
     file._path, file._columns, file._waiting, file.last_written_round = Path("/dev/full"), COLUMNS, {}, 0
     file._size = 0
     file._file = open("/dev/full", "ab", buffering=0)  # noqa: SIM115

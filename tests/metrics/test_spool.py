@@ -13,20 +13,20 @@ from hypothesis import strategies as st
 
 from fedsim.metrics import Event, Notice, RolledBack, RoundDone, RunEnded
 from fedsim.metrics.event_json import event_from_json, event_to_json
-from fedsim.metrics.spool import EVENTS_PER_TRANSACTION, Spool
+from fedsim.metrics.spool import EVENTS_PER_TRANSACTION, UndeliveredEventFile
 from fedsim.store.database import Store
 from fedsim.store.sink import write_spool_file_to_database
 from tests.metrics.conftest import done, started
 
 
 @pytest.fixture
-def spool(tmp_path: Path) -> Iterator[Spool]:
-    opened = Spool(tmp_path / "spool.jsonl", "here.db")
+def spool(tmp_path: Path) -> Iterator[UndeliveredEventFile]:
+    opened = UndeliveredEventFile(tmp_path / "spool.jsonl", "here.db")
     yield opened
     opened.close()
 
 
-def test_events_are_delivered_in_order_and_the_file_is_removed(spool: Spool) -> None:
+def test_events_are_delivered_in_order_and_the_file_is_removed(spool: UndeliveredEventFile) -> None:
     events = [started(), *(done(r) for r in range(1, 2 * EVENTS_PER_TRANSACTION + 10))]
     spool.append(events[:3])
     spool.append(events[3:])
@@ -37,13 +37,13 @@ def test_events_are_delivered_in_order_and_the_file_is_removed(spool: Spool) -> 
     assert not spool.path.exists()
 
 
-def test_spool_without_a_file_is_empty(spool: Spool) -> None:
+def test_spool_without_a_file_is_empty(spool: UndeliveredEventFile) -> None:
     assert not spool.has_undelivered_events
     assert spool.deliver_buffered_events(lambda events: None) == 0
     assert not spool.path.exists()
 
 
-def test_failed_delivery_continues_where_it_stopped(spool: Spool) -> None:
+def test_failed_delivery_continues_where_it_stopped(spool: UndeliveredEventFile) -> None:
     spool.append([done(r) for r in range(1, EVENTS_PER_TRANSACTION + 3)])
     found: list[Event] = []
 
@@ -60,14 +60,14 @@ def test_failed_delivery_continues_where_it_stopped(spool: Spool) -> None:
     )
 
 
-def test_another_process_delivers_an_abandoned_spool(spool: Spool) -> None:
+def test_another_process_delivers_an_abandoned_spool(spool: UndeliveredEventFile) -> None:
     spool.append([started(), done(1)])
     spool.close()
     found: list[Event] = []
-    assert Spool(spool.path).deliver_buffered_events(found.extend) == 2
+    assert UndeliveredEventFile(spool.path).deliver_buffered_events(found.extend) == 2
 
 
-def test_spool_of_a_running_run_is_not_delivered(spool: Spool, tmp_path: Path) -> None:
+def test_spool_of_a_running_run_is_not_delivered(spool: UndeliveredEventFile, tmp_path: Path) -> None:
     spool.append([done(1)])
     with pytest.raises(BlockingIOError):
         write_spool_file_to_database(spool.path, tmp_path / "fedsim.db")
@@ -75,34 +75,36 @@ def test_spool_of_a_running_run_is_not_delivered(spool: Spool, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("tail", [b'{"event":"RoundDone","run":"a"', b"x" * 200_000])
-def test_unfinished_last_line_is_removed(spool: Spool, tail: bytes) -> None:
+def test_unfinished_last_line_is_removed(spool: UndeliveredEventFile, tail: bytes) -> None:
     spool.append([done(1)])
     spool.close()
     with spool.path.open("ab") as file:
         file.write(tail)
-    again = Spool(spool.path)
+    again = UndeliveredEventFile(spool.path)
     again.append([done(2)])
     found: list[Event] = []
     assert again.deliver_buffered_events(found.extend) == 2
 
 
-def test_invalid_line_is_saved_and_the_rest_is_delivered(spool: Spool, caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_line_is_saved_and_the_rest_is_delivered(
+    spool: UndeliveredEventFile, caplog: pytest.LogCaptureFixture
+) -> None:
     spool.append([done(1)])
     spool.close()
     with spool.path.open("ab") as file:
         file.write(b'{"event":"Nonsense"}\n')
     found: list[Event] = []
-    assert Spool(spool.path).deliver_buffered_events(found.extend) == 1
+    assert UndeliveredEventFile(spool.path).deliver_buffered_events(found.extend) == 1
     assert spool.path.with_suffix(".unreadable").read_bytes() == b'{"event":"Nonsense"}\n'
     assert ".unreadable" in caplog.text
 
 
-def test_spool_records_its_target_address(spool: Spool) -> None:
+def test_spool_records_its_target_address(spool: UndeliveredEventFile) -> None:
     spool.append([done(1)])
     assert spool.read_target_address() == "here.db"
 
 
-def test_delivering_a_spool_is_idempotent(store: Store, spool: Spool) -> None:
+def test_delivering_a_spool_is_idempotent(store: Store, spool: UndeliveredEventFile) -> None:
     spool.append([started(), done(1), done(2), RolledBack(run="a", round=1), done(2, train_loss=7.0)])
     content = spool.path.read_bytes()
     spool.close()
@@ -114,7 +116,7 @@ def test_delivering_a_spool_is_idempotent(store: Store, spool: Spool) -> None:
     assert store.values() == before == [("a", 1, "train_loss", 1.0), ("a", 2, "train_loss", 7.0)]
 
 
-def test_killed_process_releases_its_lock(spool: Spool) -> None:
+def test_killed_process_releases_its_lock(spool: UndeliveredEventFile) -> None:
     program = (
         "import os, sys\n"
         "from fedsim.metrics import RolledBack\n"

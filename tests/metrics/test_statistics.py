@@ -4,7 +4,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedsim.core.sums import NO_STATISTICS, add_statistics, sum_statistics_exactly
+from fedsim.core.sums import NO_STATISTICS, add_training_statistics, sum_statistics_exactly
 from fedsim.engine.round.metrics import compute_update_variance
 
 # Integers of this size add without rounding, so the properties hold exactly.
@@ -14,23 +14,25 @@ any_floats = st.dictionaries(st.sampled_from("abc"), st.floats(allow_nan=False, 
 
 @given(exact, exact, exact)
 def test_addition_is_associative(a: dict[str, float], b: dict[str, float], c: dict[str, float]) -> None:
-    assert add_statistics(add_statistics(a, b), c) == add_statistics(a, add_statistics(b, c))
+    assert add_training_statistics(add_training_statistics(a, b), c) == add_training_statistics(
+        a, add_training_statistics(b, c)
+    )
 
 
 @given(any_floats, any_floats)
 def test_addition_is_commutative(a: dict[str, float], b: dict[str, float]) -> None:
-    assert add_statistics(a, b) == add_statistics(b, a)
+    assert add_training_statistics(a, b) == add_training_statistics(b, a)
 
 
 @given(any_floats)
 def test_empty_statistics_are_the_identity(a: dict[str, float]) -> None:
-    assert add_statistics(a, NO_STATISTICS) == a == add_statistics(NO_STATISTICS, a)
+    assert add_training_statistics(a, NO_STATISTICS) == a == add_training_statistics(NO_STATISTICS, a)
 
 
 @given(any_floats, any_floats)
 def test_addition_changes_no_operand(a: dict[str, float], b: dict[str, float]) -> None:
     before = dict(a), dict(b)
-    add_statistics(a, b)
+    add_training_statistics(a, b)
     assert (a, b) == before
 
 

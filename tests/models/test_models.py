@@ -76,10 +76,14 @@ def test_a_shape_that_a_model_cannot_take_is_rejected(config: Model, shape: tupl
 def test_buffers_follow_parameters_unless_frozen() -> None:
     module = nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3))
     found = build_parameter_layout(module)
-    assert (found.size, found.total_size, found.nbytes) == (2 * 3 + 3 + 6, 15 + 3 + 3 + 1, 4 * 15 + 4 * 6 + 8)
+    assert (found.size, found.num_param_and_buffer_elements, found.nbytes) == (
+        2 * 3 + 3 + 6,
+        15 + 3 + 3 + 1,
+        4 * 15 + 4 * 6 + 8,
+    )
     assert found.buffers.names == ("1.running_mean", "1.running_var", "1.num_batches_tracked")
     assert build_parameter_layout(module, "local").nbytes == 4 * 15
-    assert build_parameter_layout(module, "frozen").total_size == 15
+    assert build_parameter_layout(module, "frozen").num_param_and_buffer_elements == 15
 
 
 def test_pooling_with_channels_last_equals_the_usual_relu_and_pooling() -> None:

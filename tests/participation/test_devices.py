@@ -33,7 +33,7 @@ def test_completion_time_accepts_per_client_steps_and_bytes() -> None:
 
 
 def test_a_round_lasts_as_long_as_its_slowest_client() -> None:
-    arrived = LADDER.build_clock(WORLD).simulate_arrivals(1, np.array([1, 3]), 8, 0, 0)
+    arrived = LADDER.build_clock(WORLD).simulate_client_reply_times(1, np.array([1, 3]), 8, 0, 0)
     assert arrived.accepted.tolist() == [1, 3]
     assert arrived.seconds == 4.0
     assert arrived.late.size == arrived.surplus.size == 0
@@ -41,27 +41,27 @@ def test_a_round_lasts_as_long_as_its_slowest_client() -> None:
 
 def test_a_deadline_turns_late_clients_into_absences() -> None:
     clock = Devices(steps_per_s=(1.0, 2.0, 4.0, 8.0), up_bytes_per_s=1e9, down_bytes_per_s=1e9, deadline_s=4.0)
-    arrived = clock.build_clock(WORLD).simulate_arrivals(1, ALL, 8, 0, 0)
+    arrived = clock.build_clock(WORLD).simulate_client_reply_times(1, ALL, 8, 0, 0)
     assert arrived.accepted.tolist() == [1, 2, 3]  # A reply exactly at the deadline is accepted.
     assert arrived.late.tolist() == [0]
     assert arrived.seconds == 4.0
 
 
 def test_round_lasts_until_deadline_if_all_clients_are_late() -> None:
-    arrived = Devices(steps_per_s=1.0, deadline_s=2.0).build_clock(WORLD).simulate_arrivals(1, ALL, 8, 0, 0)
+    arrived = Devices(steps_per_s=1.0, deadline_s=2.0).build_clock(WORLD).simulate_client_reply_times(1, ALL, 8, 0, 0)
     assert arrived.accepted.size == 0
     assert arrived.late.tolist() == [0, 1, 2, 3]
     assert arrived.seconds == 2.0
 
 
 def test_round_without_invited_clients_takes_no_time() -> None:
-    arrived = Devices(deadline_s=2.0, invite=1.5).build_clock(WORLD).simulate_arrivals(1, ALL[:0], 8, 0, 0)
+    arrived = Devices(deadline_s=2.0, invite=1.5).build_clock(WORLD).simulate_client_reply_times(1, ALL[:0], 8, 0, 0)
     assert (arrived.accepted.size, arrived.seconds) == (0, 0.0)
 
 
 def test_over_selection_ends_round_with_fastest_replies() -> None:
     clock = VirtualClock(1, np.array([1.0, 2.0, 4.0, 8.0]), np.ones(4), np.ones(4), over_selection=2.0)
-    arrived = clock.simulate_arrivals(1, ALL, 8, 0, 0)
+    arrived = clock.simulate_client_reply_times(1, ALL, 8, 0, 0)
     assert arrived.accepted.tolist() == [2, 3]
     assert arrived.surplus.tolist() == [0, 1]
     assert arrived.seconds == 2.0
@@ -69,13 +69,13 @@ def test_over_selection_ends_round_with_fastest_replies() -> None:
 
 def test_ties_in_time_go_to_the_smaller_id() -> None:
     clock = VirtualClock(1, np.ones(4), np.ones(4), np.ones(4), over_selection=4.0)
-    assert clock.simulate_arrivals(1, ALL, 8, 0, 0).accepted.tolist() == [0]
+    assert clock.simulate_client_reply_times(1, ALL, 8, 0, 0).accepted.tolist() == [0]
 
 
 def test_a_deadline_and_over_selection_work_together() -> None:
     speeds = np.array([1.0, 2.0, 4.0, 8.0])
     clock = VirtualClock(1, speeds, np.ones(4), np.ones(4), deadline_s=1.5, over_selection=2.0)
-    arrived = clock.simulate_arrivals(1, ALL, 8, 0, 0)
+    arrived = clock.simulate_client_reply_times(1, ALL, 8, 0, 0)
     assert (arrived.accepted.tolist(), arrived.late.tolist(), arrived.surplus.tolist()) == ([3], [0, 1, 2], [])
     assert arrived.seconds == 1.5
 
@@ -86,7 +86,7 @@ def test_over_selection_preserves_uniform_cohort_size(factor: float, size: int) 
     invited = process.cohort(1)
     assert clock is not None
     assert invited.size == int(np.ceil(round(factor * size, 9)))
-    assert clock.simulate_arrivals(1, invited, 5, 100, 100).accepted.size == size
+    assert clock.simulate_client_reply_times(1, invited, 5, 100, 100).accepted.size == size
 
 
 def test_over_selection_keeps_target_size_when_few_are_available() -> None:
@@ -94,7 +94,10 @@ def test_over_selection_keeps_target_size_when_few_are_available() -> None:
     chosen = Schedule(cohorts=tuple(map(tuple, available)), select=ClientSelection(size=10))
     process, clock = build_process_and_clock(chosen, Devices(invite=1.5), EnvironmentInfo(1, 20))
     assert clock is not None
-    kept = [clock.simulate_arrivals(round, process.cohort(round), 5, 100, 100).accepted.size for round in range(1, 5)]
+    kept = [
+        clock.simulate_client_reply_times(round, process.cohort(round), 5, 100, 100).accepted.size
+        for round in range(1, 5)
+    ]
     assert kept == [10, 10, 10, 4]  # 15, 12, 10 and 4 are invited
 
 
@@ -109,7 +112,7 @@ def test_over_selection_invites_superset_of_original_cohort() -> None:
 def test_over_selection_without_fixed_size_keeps_fastest_fraction() -> None:
     process, clock = build_process_and_clock(Full(), Devices(invite=2.0), EnvironmentInfo(1, 10))
     assert clock is not None
-    assert clock.simulate_arrivals(1, process.cohort(1), 5, 0, 0).accepted.size == 5
+    assert clock.simulate_client_reply_times(1, process.cohort(1), 5, 0, 0).accepted.size == 5
 
 
 def test_over_selection_beyond_the_population_is_rejected() -> None:

@@ -33,8 +33,8 @@ from fedsim.participation.processes.separation import Separation
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.processes.walk import Walk
 from fedsim.participation.resampling import (
-    freeze_run_level_randomness,
-    get_independent_probabilities,
+    freeze_drawn_probabilities_and_graphs,
+    get_probabilities_if_clients_independent,
     is_independent_bernoulli,
     make_cohort_sampler,
 )
@@ -279,7 +279,7 @@ def test_resampling_preserves_modulation_and_selection() -> None:
     world = EnvironmentInfo(1, 200)
     config = Markov(probabilities=0.5, modulate=Staircase(period=4, low=0.1), select=ClientSelection(size=30))
     assert not is_independent_bernoulli(config)
-    assert get_independent_probabilities(config, world) is None
+    assert get_probabilities_if_clients_independent(config, world) is None
     assert is_independent_bernoulli(Bernoulli(probabilities=0.5))
     assert not is_independent_bernoulli(
         Groups(groups=(ClientGroup(process=Bernoulli(probabilities=0.5, modulate=Sine())),))
@@ -318,8 +318,8 @@ def test_resampling_keeps_markov_chains_inside_separation() -> None:
     chain = Markov(probabilities=(0.3,) * 12)
     groups = Groups(groups=(ClientGroup(process=AllOf(processes=(chain, Full()))),))
     config = Separation(rounds=5, size=4, of=groups)
-    assert freeze_run_level_randomness(config, EnvironmentInfo(1, 12)) == config
-    assert freeze_run_level_randomness(groups, EnvironmentInfo(1, 12)) != groups
+    assert freeze_drawn_probabilities_and_graphs(config, EnvironmentInfo(1, 12)) == config
+    assert freeze_drawn_probabilities_and_graphs(groups, EnvironmentInfo(1, 12)) != groups
 
 
 def test_resampling_redraws_phase_of_cyclic_turns() -> None:
@@ -329,7 +329,7 @@ def test_resampling_redraws_phase_of_cyclic_turns() -> None:
 
 def test_resampling_keeps_random_walk_graph() -> None:
     walk, world = Walk(topology=Regular(degree=3)), EnvironmentInfo(1, 12)
-    again = freeze_run_level_randomness(walk, world)
+    again = freeze_drawn_probabilities_and_graphs(walk, world)
     assert isinstance(again, Walk)
     result, graph = again.topology.get_graph(EnvironmentInfo(2, 12), 0), walk.topology.get_graph(world, 0)
     assert (result.receivers.tolist(), result.senders.tolist()) == (graph.receivers.tolist(), graph.senders.tolist())

@@ -21,7 +21,7 @@ from fedsim.participation.schedules.statistics import (
     ScheduleSummary,
     compute_label_shares,
     correlate_labels_with_participation,
-    summarize_process,
+    summarize_participation_process,
 )
 
 #         round 1  2      3   4     5
@@ -30,7 +30,7 @@ COHORTS = ((0,), (0, 1), (), (0, 2), (2,))
 
 @pytest.fixture
 def summary() -> ScheduleSummary:
-    return summarize_process(Schedule(cohorts=COHORTS).process(EnvironmentInfo(1, 4)), 5)
+    return summarize_participation_process(Schedule(cohorts=COHORTS).process(EnvironmentInfo(1, 4)), 5)
 
 
 def test_sizes_and_participations_are_counted(summary: ScheduleSummary) -> None:
@@ -64,7 +64,9 @@ def test_small_heat_map_equals_participation_matrix(summary: ScheduleSummary) ->
 @settings(max_examples=40, deadline=None)
 def test_single_pass_statistics_match_full_matrix(cohorts: list[set[int]]) -> None:
     rounds = len(cohorts)
-    result = summarize_process(Schedule(cohorts=tuple(map(tuple, cohorts))).process(EnvironmentInfo(1, 7)), rounds)
+    result = summarize_participation_process(
+        Schedule(cohorts=tuple(map(tuple, cohorts))).process(EnvironmentInfo(1, 7)), rounds
+    )
     present = np.array([[client in cohort for client in range(7)] for cohort in cohorts])
     last = np.maximum.accumulate(np.where(present, np.arange(1, rounds + 1)[:, None], 0), axis=0)
     age = np.arange(1, rounds + 1)[:, None] - last
@@ -79,7 +81,7 @@ def test_single_pass_statistics_match_full_matrix(cohorts: list[set[int]]) -> No
 
 def test_large_heat_map_averages_each_cell() -> None:
     process = Bernoulli(probabilities=0.3).process(EnvironmentInfo(1, 997))
-    result = summarize_process(process, 1003)
+    result = summarize_participation_process(process, 1003)
     assert result.heat_map.shape == (240, 480)
     whole = np.zeros((997, 1003))
     for round in range(1, 1004):
@@ -92,20 +94,22 @@ def test_large_heat_map_averages_each_cell() -> None:
 
 def test_the_probability_of_an_empty_round_is_known_for_independent_clients() -> None:
     world = EnvironmentInfo(1, 10)
-    assert summarize_process(Bernoulli(probabilities=0.1).process(world), 3).empty_round_probability == pytest.approx(
-        0.9**10
-    )
-    assert summarize_process(Markov(probabilities=0.1).process(world), 3).empty_round_probability == pytest.approx(
-        0.9**10
-    )
-    assert summarize_process(Uniform(size=1).process(world), 3).empty_round_probability == 0
-    assert summarize_process(Full().process(world), 3).empty_round_probability == 0
-    assert summarize_process(Bernoulli(probabilities=1.0).process(world), 3).empty_round_probability == 0
-    assert summarize_process(Cyclic(probabilities=0.1).process(world), 3).empty_round_probability is None
+    assert summarize_participation_process(
+        Bernoulli(probabilities=0.1).process(world), 3
+    ).empty_round_probability == pytest.approx(0.9**10)
+    assert summarize_participation_process(
+        Markov(probabilities=0.1).process(world), 3
+    ).empty_round_probability == pytest.approx(0.9**10)
+    assert summarize_participation_process(Uniform(size=1).process(world), 3).empty_round_probability == 0
+    assert summarize_participation_process(Full().process(world), 3).empty_round_probability == 0
+    assert summarize_participation_process(Bernoulli(probabilities=1.0).process(world), 3).empty_round_probability == 0
+    assert summarize_participation_process(Cyclic(probabilities=0.1).process(world), 3).empty_round_probability is None
 
 
 def test_streak_lengths_match_markov_chain() -> None:
-    result = summarize_process(Markov(probabilities=0.4, activation=0.2).process(EnvironmentInfo(1, 3000)), 300)
+    result = summarize_participation_process(
+        Markov(probabilities=0.4, activation=0.2).process(EnvironmentInfo(1, 3000)), 300
+    )
     assert result.mean_participation_streak_rounds == pytest.approx(1 / 0.3, rel=0.01)
     assert result.mean_absence_streak_rounds == pytest.approx(1 / 0.2, rel=0.01)
 
@@ -138,14 +142,14 @@ def test_report_contains_counted_statistics(summary: ScheduleSummary) -> None:
 
 
 def test_report_has_none_for_undefined_statistics() -> None:
-    known = schedule_statistics_to_dict(summarize_process(Full().process(EnvironmentInfo(1, 2)), 1))
+    known = schedule_statistics_to_dict(summarize_participation_process(Full().process(EnvironmentInfo(1, 2)), 1))
     assert known["gap_mean"] is None
     assert known["run_present_mean"] is None
     assert build_schedule_statistics_table(known)
 
 
 def test_gap_bin_widths_double() -> None:
-    result = summarize_process(
+    result = summarize_participation_process(
         Schedule(cohorts=((0,), (0,), (), (0,), (), (), (), (0,))).process(EnvironmentInfo(1, 1)), 8
     )
     assert bin_participation_gaps(result) == [("1", 1 / 3), ("2", 1 / 3), ("3-4", 1 / 3)]

@@ -116,5 +116,5 @@ def test_the_curves_of_one_run_agree_with_its_metrics():
 
 def test_vectors_that_do_not_belong_together_are_ignored():
     vectors = {"per_client.id": np.arange(3), "per_client.absence": np.zeros(3)}
-    assert ClientScores.from_vectors(vectors) is None
-    assert ClientScores.from_vectors(vectors | {"per_client.client_accuracy": np.zeros(2)}) is None
+    assert ClientScores.from_named_arrays(vectors) is None
+    assert ClientScores.from_named_arrays(vectors | {"per_client.client_accuracy": np.zeros(2)}) is None

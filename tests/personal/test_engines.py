@@ -10,7 +10,7 @@ import pytest
 
 import fedsim
 from fedsim.cli import main
-from fedsim.clients.kernels.lane_batching import LaneResults
+from fedsim.clients.kernels.lane_batching import LazyLaneTrainingResults
 from fedsim.clients.personal.trainer import PersonalTrainer
 from tests import commands
 from tests.clients.fakes import full_except
@@ -44,7 +44,7 @@ def test_joined_lanes_of_several_nodes_equal_separate_lanes(method, tmp_path, mo
     together = run_file(tmp_path, scenario)
     assert len(joined) == 2  # Round 2 has only one node.
     monkeypatch.setattr(
-        LaneResults,
+        LazyLaneTrainingResults,
         "_train_next_lanes",
         lambda self, k: {k: self._lanes[k].train_separately(self._lanes[k].adjustments)},
     )

@@ -10,7 +10,7 @@ import fedsim
 from fedsim.api import read
 from fedsim.core import ScenarioError
 from fedsim.plugins.errors import PluginError
-from fedsim.plugins.reference import resolve_reference
+from fedsim.plugins.reference import load_plugin_from_reference
 from fedsim.study.conformance import check
 
 FOLDER = Path(__file__).parents[2] / "examples" / "my_strategy"
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.full
 def test_file_reference_and_object_give_identical_results(tmp_path: Path) -> None:
     named = fedsim.run(FOLDER / "scenario.yaml", out=tmp_path / "file")
-    rule = resolve_reference("./rule.py:Fading", str(FOLDER), "fedsim.strategies").target(fade=0.05)
+    rule = load_plugin_from_reference("./rule.py:Fading", str(FOLDER), "fedsim.strategies").target(fade=0.05)
     given = fedsim.run(FOLDER / "scenario.yaml", strategy=rule, out=tmp_path / "object")
     assert named.summary["params_sha256"] == given.summary["params_sha256"]
     assert named.final["test_accuracy"] > 0.7

@@ -15,7 +15,7 @@ from fedsim.api import read
 from fedsim.core import EnvironmentInfo, LinearSum, Rule, ScenarioError
 from fedsim.metrics.summary import read_summary
 from fedsim.plugins.errors import PluginError
-from fedsim.study.run_execution import PlannedRun, SequentialRunner, find_finished_run
+from fedsim.study.run_execution import PlannedRun, SequentialScenarioRunner, find_finished_run
 from fedsim.system.signals import get_stop_signals
 
 BASE = {
@@ -243,7 +243,7 @@ def test_finished_run_is_reused_only_for_the_same_unchanged_objects(
         return batch.run(read(BASE, {"model": model}), tmp_path / "r").summary["params_sha256"]
 
     narrow, module = wide(2), nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
-    with SequentialRunner(get_stop_signals()) as batch:
+    with SequentialScenarioRunner(get_stop_signals()) as batch:
         first = train(narrow)
         assert is_reused(narrow)
         assert not is_reused(wide(3))

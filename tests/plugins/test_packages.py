@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from fedsim.plugins.reference import PluginRef, build_plugin_ref_from_object, resolve_reference
+from fedsim.plugins.reference import PluginRef, build_plugin_ref_from_object, load_plugin_from_reference
 
 NET = """
 import json
@@ -66,15 +66,15 @@ def proj(tmp_path: Path) -> Path:
 
 
 def test_file_reference_imports_siblings_like_a_script(proj: Path) -> None:
-    near = resolve_reference("./proj/net.py:net", str(proj), "")
+    near = load_plugin_from_reference("./proj/net.py:net", str(proj), "")
     assert near.target() == (8, 8, "1")
     assert sorted(near.files) == ["proj/__init__.py", "proj/net.py:net", "proj/parts.py"]
     (proj / "parts.py").unlink()
-    assert resolve_reference("./proj/net.py:net", str(proj), "").target is near.target
+    assert load_plugin_from_reference("./proj/net.py:net", str(proj), "").target is near.target
 
 
 def test_module_reference_imports_from_beside_the_package(proj: Path) -> None:
-    above = resolve_reference("proj.net:net", str(proj), "")
+    above = load_plugin_from_reference("proj.net:net", str(proj), "")
     assert above.target() == (99, 99, "1")
     assert sorted(above.files) == ["parts.py", "proj/__init__.py", "proj/net.py:net"]
 
@@ -82,7 +82,7 @@ def test_module_reference_imports_from_beside_the_package(proj: Path) -> None:
 @pytest.mark.slow
 def test_neighbors_are_found_on_another_machine_too(proj: Path) -> None:
     assert (
-        evaluate_in_new_process(resolve_reference("./proj/net.py:net", str(proj), ""), "thing.target()", proj)
+        evaluate_in_new_process(load_plugin_from_reference("./proj/net.py:net", str(proj), ""), "thing.target()", proj)
         == "(8, 8, '1')"
     )
 
@@ -96,13 +96,13 @@ def registry(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize("reference", ["reg:widths", "./reg/__init__.py:widths"])
 def test_a_package_finds_its_own_modules_by_its_path(registry: Path, reference: str) -> None:
-    assert resolve_reference(reference, str(registry), "").target() == {"small": 4}
+    assert load_plugin_from_reference(reference, str(registry), "").target() == {"small": 4}
 
 
 @pytest.mark.slow
 def test_a_package_finds_its_own_modules_on_another_machine_too(registry: Path) -> None:
     assert (
-        evaluate_in_new_process(resolve_reference("reg:widths", str(registry), ""), "thing.target()", registry)
+        evaluate_in_new_process(load_plugin_from_reference("reg:widths", str(registry), ""), "thing.target()", registry)
         == "{'small': 4}"
     )
 
@@ -119,7 +119,7 @@ def test_a_package_finds_its_own_modules_on_another_machine_too(registry: Path) 
 def test_dynamically_imported_modules_are_part_of_the_plugin(tmp_path: Path, text: str) -> None:
     files = {"pkg/__init__.py": "", "pkg/make.py": f"from importlib import import_module\n{text}", "other.py": ""}
     write(tmp_path, {**files, "pkg/nets/small.py": "WIDTH = 4", "pkg/nets/more/large.py": "WIDTH = 9"})
-    plugin_ref = resolve_reference("./pkg/make.py:f", str(tmp_path), "")
+    plugin_ref = load_plugin_from_reference("./pkg/make.py:f", str(tmp_path), "")
     assert plugin_ref.target("small").WIDTH == 4
     assert sorted(plugin_ref.files) == [
         "pkg/__init__.py",
@@ -142,7 +142,7 @@ def f(kind):
 @pytest.mark.slow
 def test_import_module_finds_sibling_modules(tmp_path: Path) -> None:
     write(tmp_path, {"make.py": MAKE, "nets/small.py": "WIDTH = 4", "nets/large.py": "WIDTH = 9"})
-    plugin_ref = resolve_reference("./make.py:f", str(tmp_path), "")
+    plugin_ref = load_plugin_from_reference("./make.py:f", str(tmp_path), "")
     assert plugin_ref.target("small") == (4, '"small"')
     assert "nets" not in sys.modules
     assert evaluate_in_new_process(plugin_ref, "thing.target('large')", tmp_path) == "(9, '\"large\"')"

@@ -19,7 +19,7 @@ from fedsim.data.plugin import EXTENSION_POINT
 from fedsim.models.modules import random_generators
 from fedsim.plugins.content_hash import hash_examples
 from fedsim.plugins.randomness import UnseededError, rejecting_unseeded_generators, seeding_global_generators
-from fedsim.plugins.reference import PythonObject
+from fedsim.plugins.reference import PythonObjectInScenario
 
 CODE = """
 import random
@@ -108,7 +108,7 @@ class Noisy:
 
 @pytest.mark.parametrize("given", [Noisy, Noisy()], ids=["class", "object"])
 def test_random_dataset_items_depend_only_on_the_seed(given: Any) -> None:
-    found = EXTENSION_POINT.resolve_config_class(PythonObject(given), ".")(clients=2)
+    found = EXTENSION_POINT.resolve_config_class(PythonObjectInScenario(given), ".")(clients=2)
     first, again, other = (found.load(seed).x for seed in (1, 1, 2))
     np.testing.assert_array_equal(first, again)
     assert not np.isin(other, first).any()

@@ -19,7 +19,7 @@ from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
 from fedsim.metrics.summary import read_summary
 from fedsim.plugins.entry_points import find_entry_points
-from fedsim.plugins.reference import resolve_reference
+from fedsim.plugins.reference import load_plugin_from_reference
 from fedsim.scenario import dump, from_dict, json_schema, load, scenario_hash, to_mapping
 from fedsim.study.verify import verify
 
@@ -95,10 +95,10 @@ def test_module_is_imported_once_and_equal_file_names_do_not_collide(project: Pa
     (project / "other" / "rule.py").write_text((project / "rule.py").read_text())
     folder = str(project)
     one, again = (
-        resolve_reference("./rule.py:Fading", folder, ""),
-        resolve_reference("./other/../rule.py:share", folder, ""),
+        load_plugin_from_reference("./rule.py:Fading", folder, ""),
+        load_plugin_from_reference("./other/../rule.py:share", folder, ""),
     )
-    other = resolve_reference("./other/rule.py:Fading", folder, "")
+    other = load_plugin_from_reference("./other/rule.py:Fading", folder, "")
     assert sys.modules[one.target.__module__].share is again.target
     assert sys.modules[other.target.__module__].share(None, None) == 1.0
     assert one.target is not other.target

@@ -10,7 +10,7 @@ import pytest
 import fedsim
 from fedsim.api import read
 from fedsim.core import ScenarioError
-from fedsim.plugins.reference import resolve_reference
+from fedsim.plugins.reference import load_plugin_from_reference
 from fedsim.scenario import scenario_hash
 
 CODE = """
@@ -110,7 +110,9 @@ def test_plugins_that_write_in_place_do_not_corrupt_the_state(
 
 
 def test_nested_objects_equal_their_references(scenario: dict[str, Any], tmp_path: Path) -> None:
-    mean, part = (resolve_reference(f"./mine.py:{name}", str(tmp_path), "").target for name in ("Mean", "Part"))
+    mean, part = (
+        load_plugin_from_reference(f"./mine.py:{name}", str(tmp_path), "").target for name in ("Mean", "Part")
+    )
     server = {"name": "./mine.py:Mean", "server_optimizer": {"kind": "./mine.py:Part", "by": 0.25}}
     written = read(scenario, {"strategy": server})
     given = read(scenario, {"strategy": mean(server_optimizer=part(by=0.25))})

@@ -10,11 +10,11 @@ import pytest
 from fedsim.core import ScenarioError
 from fedsim.scenario import Scenario, from_dict
 from fedsim.scenario.checks.triggers import list_checks
-from fedsim.scenario.config_types import get_allowed_values, get_config_keys
+from fedsim.scenario.config_types import get_config_keys, get_values_allowed_by_annotation
 
 
 def has_attribute(section: str, name: str) -> bool:
-    classes = get_allowed_values(get_config_keys(Scenario)[section].annotation).config_classes or {}
+    classes = get_values_allowed_by_annotation(get_config_keys(Scenario)[section].annotation).config_classes or {}
     return any(hasattr(cls, name) or name in {field.name for field in fields(cls)} for cls in classes.values())
 
 

@@ -24,7 +24,7 @@ from fedsim.participation.buffered.arrival_schedule_file import write_arrival_sc
 from fedsim.participation.processes.full import Full
 from fedsim.participation.schedules.file import write_schedule
 from fedsim.scenario import Scenario, from_dict, hash_input_files, load, scenario_hash
-from fedsim.scenario.config_types import get_allowed_values, get_config_keys
+from fedsim.scenario.config_types import get_config_keys, get_values_allowed_by_annotation
 from fedsim.scenario.raw_scenario import read_scenario
 from fedsim.scenario.yaml_tree import yaml_node_to_python_value
 
@@ -81,7 +81,7 @@ NON_INPUT_FIELDS = {
 
 def configs(annotation: Any, seen: dict[str, type]) -> Iterator[type]:
     """Yield every config class that a type annotation allows, including nested ones."""
-    allowed = get_allowed_values(annotation)
+    allowed = get_values_allowed_by_annotation(annotation)
     for cls in [*(allowed.config_classes or {}).values()]:
         if f"{cls.__module__}.{cls.__qualname__}" not in seen:
             seen[f"{cls.__module__}.{cls.__qualname__}"] = cls

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from fedsim.scenario.yaml_reader import MAX_BYTES, parse_document, parse_scalar
+from fedsim.scenario.yaml_reader import MAX_BYTES, parse_scalar, parse_yaml_document
 from fedsim.scenario.yaml_tree import find_yaml_node_or_ancestor, yaml_node_to_python_value
 
 
@@ -37,7 +37,9 @@ def test_unquoted_scalars_follow_yaml_1_2_core_schema(text: str, value: object) 
 
 
 def test_quoted_scalars_are_strings() -> None:
-    assert yaml_node_to_python_value(parse_document(b"a: '3'\nb: \"true\"\nc: |\n  1\nd: !!str 3\n", "f").root) == {  # type: ignore[arg-type]
+    assert yaml_node_to_python_value(
+        parse_yaml_document(b"a: '3'\nb: \"true\"\nc: |\n  1\nd: !!str 3\n", "f").root
+    ) == {  # type: ignore[arg-type]
         "a": "3",
         "b": "true",
         "c": "1\n",
@@ -46,25 +48,25 @@ def test_quoted_scalars_are_strings() -> None:
 
 
 def test_values_record_line_and_column() -> None:
-    document = parse_document("é: 1\nb:\n  - x\n  - {c: 2}\n".encode(), "f.yaml")
+    document = parse_yaml_document("é: 1\nb:\n  - x\n  - {c: 2}\n".encode(), "f.yaml")
     assert document.root is not None
     places = [find_yaml_node_or_ancestor(document.root, path).location for path in (["é"], ["b", "0"], ["b", "1", "c"])]
     assert [(place.line, place.column) for place in places] == [(1, 4), (3, 5), (4, 9)]
 
 
 def test_byte_order_mark_is_ignored() -> None:
-    assert yaml_node_to_python_value(parse_document(b"\xef\xbb\xbfname: x\n", "f").root) == {"name": "x"}  # type: ignore[arg-type]
+    assert yaml_node_to_python_value(parse_yaml_document(b"\xef\xbb\xbfname: x\n", "f").root) == {"name": "x"}  # type: ignore[arg-type]
 
 
 def test_windows_line_endings_are_accepted() -> None:
-    document = parse_document(b"a: 1\r\nb: 2\r\n", "f")
+    document = parse_yaml_document(b"a: 1\r\nb: 2\r\n", "f")
     assert yaml_node_to_python_value(document.root) == {"a": 1, "b": 2}  # type: ignore[arg-type]
     assert find_yaml_node_or_ancestor(document.root, ["b"]).location.line == 2  # type: ignore[arg-type]
 
 
 def test_aliases_expand_and_explicit_keys_override_merged_keys() -> None:
     text = b"base: &b {x: 1, y: 2}\nlist: [*b, 3]\nown:\n  <<: *b\n  y: 5\nboth:\n  <<: [{y: 7}, *b]\n"
-    document = parse_document(text, "f")
+    document = parse_yaml_document(text, "f")
     assert not document.problems
     result = yaml_node_to_python_value(document.root)  # type: ignore[arg-type]
     assert result["list"] == [{"x": 1, "y": 2}, 3]
@@ -73,18 +75,18 @@ def test_aliases_expand_and_explicit_keys_override_merged_keys() -> None:
 
 
 def test_values_before_syntax_error_are_kept() -> None:
-    document = parse_document(b"a: 1\nb: {c: 2}\nd: [1, 2\ne: 3\n", "f")
+    document = parse_yaml_document(b"a: 1\nb: {c: 2}\nd: [1, 2\ne: 3\n", "f")
     assert not document.complete
     assert yaml_node_to_python_value(document.root) == {"a": 1, "b": {"c": 2}}  # type: ignore[arg-type]
     assert len(document.problems) == 1
 
 
 def test_oversized_file_is_not_parsed() -> None:
-    document = parse_document(b"x" * (MAX_BYTES + 1), "f")
+    document = parse_yaml_document(b"x" * (MAX_BYTES + 1), "f")
     assert document.root is None
     assert "too large" in document.problems[0].message
 
 
 def test_extreme_nesting_is_rejected() -> None:
-    document = parse_document(b"a: " + b"[" * 8_000_000, "f")
+    document = parse_yaml_document(b"a: " + b"[" * 8_000_000, "f")
     assert [problem.message for problem in document.problems] == ["values are nested more than 100 deep"]

@@ -222,7 +222,7 @@ def test_a_personalized_run_shows_its_clients(page, site, site_store, shoot):
     counted = dict.fromkeys(values, np.ones(CLIENTS, bool))
     scores = ClientScores("accuracy", np.arange(CLIENTS), values, counted, np.floor(1 / p) - 1, p)
     means = {f"{kind}_accuracy_mean": float(one.mean()) for kind, one in values.items()}
-    site_store.write([Evaluated(run=run, round=10, values=means, vectors=scores.to_vectors())])
+    site_store.write([Evaluated(run=run, round=10, values=means, vectors=scores.to_named_arrays())])
     page.goto(f"{site}/#/runs/{run}")
     for title in ("over clients", "against p_i", "against absence"):
         expect(page.locator(f"section[aria-label='Accuracy {title}'] .scatterlayer .trace")).to_have_count(3)

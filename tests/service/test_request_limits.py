@@ -104,7 +104,7 @@ def _open_unfinished_request(address: str) -> socket.socket:
 
 
 def test_unfinished_request_times_out(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection_limits.TimeoutProtocol, "request_s", 0.1)
+    monkeypatch.setattr(connection_limits.RequestTimeoutHttpProtocol, "request_s", 0.1)
     with _open_unfinished_request(address) as opened:
         assert opened.recv(1) == b""
 
@@ -112,7 +112,7 @@ def test_unfinished_request_times_out(address: str, monkeypatch: pytest.MonkeyPa
 def test_unfinished_requests_do_not_block_other_clients(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_limits, "compute_connection_limit", lambda: 20)
     monkeypatch.setattr(
-        connection_limits.TimeoutProtocol, "request_s", 600
+        connection_limits.RequestTimeoutHttpProtocol, "request_s", 600
     )  # The half-open requests must not simply time out.
     held = [_open_unfinished_request(address) for _ in range(60)]
     assert httpx.get(f"{address}/healthz", timeout=120).status_code == 200

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedsim.analysis.paired_statistics import paired_difference
-from fedsim.analysis.run_grouping import RunDescription, flatten_yaml, group_runs_by_scenario
+from fedsim.analysis.run_grouping import RunGroupingMetadata, flatten_yaml, group_runs_by_scenario
 from fedsim.metrics import RoundDone, RunEnded
 from fedsim.service.downsampling import select_downsampled_indices
 from fedsim.store.database import Store
@@ -137,8 +137,8 @@ def test_unreported_metric_gives_empty_curves(client: Client, store: Store) -> N
     assert [group["mean"] for group in found["groups"]] == [[], []]
 
 
-def about(run: str, text: str, name: str = "x", seed: int = 1) -> RunDescription:
-    return RunDescription(run, name, "fedstale", seed, text)
+def about(run: str, text: str, name: str = "x", seed: int = 1) -> RunGroupingMetadata:
+    return RunGroupingMetadata(run, name, "fedstale", seed, text)
 
 
 def test_groups_are_labeled_by_their_differing_settings() -> None:
@@ -158,8 +158,8 @@ def test_names_that_differ_are_the_labels() -> None:
 
 def test_group_labels_are_always_unique() -> None:
     made = [
-        RunDescription("a", "x", "mifa", 1, "data: {p: [1, 2]}"),
-        RunDescription("b", "x", "mifa", 1, "data: {p: [1, 2, null]}"),
+        RunGroupingMetadata("a", "x", "mifa", 1, "data: {p: [1, 2]}"),
+        RunGroupingMetadata("b", "x", "mifa", 1, "data: {p: [1, 2, null]}"),
     ]
     assert len({group.label for group in group_runs_by_scenario(made)}) == 2
 

@@ -96,7 +96,7 @@ class ScriptedGrid(NodeGrid):
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         return {node: getattr(self.nodes[node], method)(*given) for node, given in arguments.items()}
 
-    def describe(self) -> dict[str, Any]:
+    def describe_backend_settings(self) -> dict[str, Any]:
         return {}
 
     def close(self) -> None:

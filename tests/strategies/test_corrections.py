@@ -21,7 +21,7 @@ from fedsim.conformance import (
 )
 from fedsim.conformance.simulator import draw_bernoulli_cohorts, draw_single_client_cohorts
 from fedsim.core import Cohort, Correction, Rule, ScenarioError
-from fedsim.core.client_hooks import HookInputs, TrainedClients, TrainingAdjustments
+from fedsim.core.client_hooks import ClientHookInputs, TrainedClients, TrainingAdjustments
 from fedsim.core.sums import LinearSum, Sums, Vector
 from fedsim.scenario import from_dict
 from fedsim.strategies import corrections
@@ -184,7 +184,7 @@ class DividesByCohort(Scaffold):
 class NeverApplied(Scaffold):
     """Stores control variates, but never adds them to a gradient."""
 
-    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
+    def before_training(self, lane: ClientHookInputs) -> TrainingAdjustments:
         return TrainingAdjustments()
 
 
@@ -283,7 +283,7 @@ def test_amplified_scaffold_recomputes_its_mean_at_any_point_of_a_period() -> No
 
 
 def test_scaffold_keeps_its_control_where_no_step_was_taken() -> None:
-    lane = HookInputs(
+    lane = ClientHookInputs(
         3, np.zeros(1), {"control": np.array([[2.0], [2.0]])}, np.ones(2, bool), {"c": np.ones(1)}, {}, 0.1
     )
     trained = TrainedClients(np.array([[-0.5], [0.0]]), np.array([5, 0]), np.array([0.5, 0.0]))

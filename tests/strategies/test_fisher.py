@@ -13,7 +13,7 @@ from torch.nn.functional import log_softmax
 import fedsim
 from fedsim.clients.training import Trainer
 from fedsim.core import Cohort, LocalTrainingConfig, Population, ScenarioError
-from fedsim.core.client_hooks import HookInputs, TrainedClients
+from fedsim.core.client_hooks import ClientHookInputs, TrainedClients
 from fedsim.data.digits import Digits
 from fedsim.engine.run.run import resume
 from fedsim.models.linear import Linear
@@ -25,7 +25,7 @@ from fedsim.task.losses.bce import Bce
 from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.losses.mse import Mse
 
-LANE = HookInputs(1, np.zeros(2), {}, np.zeros(2, bool), {}, {})
+LANE = ClientHookInputs(1, np.zeros(2), {}, np.zeros(2, bool), {}, {})
 
 
 def merged(x: Any, models: Any, information: Any, examples: Any = (1, 1), rule: Any = None) -> np.ndarray:

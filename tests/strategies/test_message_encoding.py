@@ -13,7 +13,7 @@ from ray import cloudpickle
 from fedsim.backends import arrays, pickling, records
 from fedsim.core import Failure, LinearSum, Reply, Task
 from fedsim.core.client_hooks import ClientInstructions
-from fedsim.core.sums import Dot, plan_sums
+from fedsim.core.sums import Dot, plan_requested_update_sums
 
 AWKWARD = np.array([1 / 3, -0.0, 5e-324, np.pi * 1e300])
 
@@ -43,7 +43,7 @@ def test_task_survives_encoding(pickler: object, stale: np.ndarray | None) -> No
 @pytest.mark.parametrize("given", [np.array([5, 7]), np.array([5, 7], np.float32), [5, 7]])
 def test_coefficients_of_any_type_arrive_as_numbers(given: Any) -> None:
     sums = {"sum": LinearSum(given, stale=given), "dot": Dot(given)}
-    sent = plan_sums(sums, 2, rounds_stored=False, needs_cohort_sum=False).requests
+    sent = plan_requested_update_sums(sums, 2, rounds_stored=False, needs_cohort_sum=False).requests
     task = Task(
         1,
         np.zeros(1, np.float32),

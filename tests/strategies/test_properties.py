@@ -14,7 +14,7 @@ import pytest
 from annotated_types import Ge, Le
 
 from fedsim.core import Cohort, Population, Rule
-from fedsim.core.coefficients import compute_coefficients
+from fedsim.core.coefficients import compute_client_update_coefficients
 from fedsim.core.state_serialization import flatten_state, restore_state
 from fedsim.optimizers.server import Adam
 from fedsim.optimizers.server import get_catalog as transforms
@@ -128,7 +128,7 @@ def test_linear_rule_moves_the_model_by_its_coefficients(rule: Rule, weights: An
     for number, clients in enumerate(COHORTS, start=2):
         strategy.participation = lambda round, clients=clients: np.array(clients, np.int64)
         outcome = run_round(strategy, grid, number)
-        used = compute_coefficients(plain, outcome.previous_rule_state, outcome.cohort, crowd.weights)
+        used = compute_client_update_coefficients(plain, outcome.previous_rule_state, outcome.cohort, crowd.weights)
         deltas = np.array([noise(number, c) for c in clients], np.float32).reshape(-1, D)
         expected = used.fresh @ deltas
         if used.stale is not None:
@@ -142,7 +142,7 @@ def test_linear_rule_moves_the_model_by_its_coefficients(rule: Rule, weights: An
 def test_coefficients_do_not_depend_on_the_model_size(rule: Rule) -> None:
     cohort = Cohort(1, np.array([0, 2]))
     short, long = (
-        compute_coefficients(
+        compute_client_update_coefficients(
             rule, rule.start(np.zeros(size, np.float32), build_population(A)), cohort, build_population(A).weights
         )
         for size in (0, 100)
@@ -223,7 +223,7 @@ def test_the_first_round_does_not_depend_on_beta() -> None:
 def test_stored_update_of_an_always_present_client_cancels() -> None:
     rule = FedStale(beta=1.0)
     state = rule.start(np.zeros(1, np.float32), build_population())
-    used = compute_coefficients(rule, state, Cohort(2, np.array([0, 1])), build_population().weights)
+    used = compute_client_update_coefficients(rule, state, Cohort(2, np.array([0, 1])), build_population().weights)
     assert used.stale is not None
     assert used.stale[0] == 0.0
 

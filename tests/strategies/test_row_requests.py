@@ -7,7 +7,7 @@ import pytest
 
 import fedsim
 from fedsim import conformance
-from fedsim.backends.processes.work_stealing import merge_replies
+from fedsim.backends.processes.work_stealing import merge_split_task_replies
 from fedsim.core import ClientRows, FedsimError, Reply
 from fedsim.core.sums import combine_node_replies
 
@@ -68,7 +68,7 @@ def test_selected_rows_and_dots_arrive_in_client_order_through_messages(nodes):
 def test_rows_of_a_node_that_was_split_over_hosts_are_all_kept():
     pieces = [Reply(0, 1, np.array([i]), {"rows": np.array([[i, 10.0 * i]])}) for i in (0, 2)]
     other = {"rows": np.array([[1.0, 10.0]])}
-    (whole,) = merge_replies(pieces)
+    (whole,) = merge_split_task_replies(pieces)
     assert combine_node_replies([whole.sums, other], {"rows": ClientRows()}, 1)["rows"].tolist() == [
         [0.0],
         [10.0],

@@ -10,7 +10,7 @@ import pytest
 import fedsim
 from fedsim.core import ScenarioError
 from fedsim.scenario import from_dict
-from fedsim.server.probe import list_default_strategies
+from fedsim.server.probe import list_strategies_probed_by_default
 
 BASE: dict[str, Any] = {
     "name": "names",
@@ -69,4 +69,4 @@ def test_contradicting_options_are_rejected(changes: dict[str, Any], key: str) -
 
 
 def test_the_default_probe_does_not_repeat_fedavg() -> None:
-    assert not {"fedprox", "fedadam", "fedyogi", "fedadagrad", "fedavgm"} & set(list_default_strategies({}))
+    assert not {"fedprox", "fedadam", "fedyogi", "fedadagrad", "fedavgm"} & set(list_strategies_probed_by_default({}))

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from fedsim.study.cluster.connection import connected_to_cluster, disconnect, keep_ray_session_open
+from fedsim.study.cluster.connection import connected_to_cluster, disconnect_from_ray, keep_ray_session_open
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def test_disconnect_allows_a_new_session(events: list[str]) -> None:
     with keep_ray_session_open():
         with connected_to_cluster("a"):
             pass
-        disconnect()
+        disconnect_from_ray()
         assert events == ["open a", "close a"]
         with connected_to_cluster("a"):
             pass

@@ -6,12 +6,12 @@ import pytest
 import torch
 
 import fedsim
-from fedsim.analysis.cards.claims import check_claimed_rounds_limit
+from fedsim.analysis.cards.claims import check_claim_against_round_count
 from fedsim.analysis.paired_statistics import RoundsToTarget
 from fedsim.core import ScenarioError
 from fedsim.models.lenet import LeNet
 from fedsim.scenario.paper_claim import Claim
-from fedsim.study.reproduce import read_card, reproduce
+from fedsim.study.reproduce import load_paper_reproduction_card, reproduce
 
 # Each round multiplies the distance to the optimum by 0.5 in `slow`, and by -1.5 in `unstable`.
 CARD = """\
@@ -70,7 +70,7 @@ def test_claims_use_the_round_that_they_name(tmp_path, monkeypatch):
 )
 def test_a_lower_bound_on_the_rounds_cannot_show_that_fewer_are_enough(side, reached, verdict):
     claim = Claim(says="x", metric="rounds_to_target", of="a", **{side: 87})
-    assert check_claimed_rounds_limit(claim, reached).verdict == verdict
+    assert check_claim_against_round_count(claim, reached).verdict == verdict
 
 
 @pytest.mark.parametrize(
@@ -90,14 +90,14 @@ def test_claim_about_a_value_that_is_never_measured_is_rejected(tmp_path, old, n
     assert old in CARD
     (tmp_path / "card.yaml").write_text(CARD.replace(old, new))
     with pytest.raises(ScenarioError) as raised:
-        read_card(str(tmp_path / "card.yaml"))
+        load_paper_reproduction_card(str(tmp_path / "card.yaml"))
     assert key in [problem.key for problem in raised.value.problems]
 
 
 @pytest.mark.parametrize("options", [{"quick": True}, {"overrides": ["rounds=2"]}])
 def test_shortened_card_may_end_before_the_round_of_a_claim(tmp_path, options):
     (tmp_path / "card.yaml").write_text(CARD)
-    assert read_card(str(tmp_path / "card.yaml"), **options).rounds == 2
+    assert load_paper_reproduction_card(str(tmp_path / "card.yaml"), **options).rounds == 2
 
 
 def test_lenet_without_padding_has_the_size_of_niid_bench():

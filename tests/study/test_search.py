@@ -19,7 +19,7 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import EarlyStoppingConfig, from_dict, json_schema
-from fedsim.study.search.trials import TrialScorer, generate_trials
+from fedsim.study.search.trials import SearchTrialScorer, generate_trials
 from fedsim.study.sweep import sweep
 
 LR = {"low": 0.01, "high": 1.9, "log": True}
@@ -65,7 +65,7 @@ def test_duplicate_trials_run_once_for_each_seed() -> None:
     scenario = from_dict(TOY | {"sweep": {"search": "random", "trials": 9, "client.lr": [0.1, 0.2], "seed": [3, 4]}})
     assert scenario.origin is not None
     assert scenario.origin.search is not None
-    batch = next(generate_trials(scenario, scenario.origin.search, TrialScorer(None)))
+    batch = next(generate_trials(scenario, scenario.origin.search, SearchTrialScorer(None)))
     assert sorted((values["client.lr"], values["seed"]) for values, _ in batch) == [
         (0.1, 3),
         (0.1, 4),
@@ -80,7 +80,7 @@ def create_search(stop: Any = None, **swept: Any) -> Any:
     scenario = from_dict(TOY | {"stop": stop, "sweep": {"search": "tpe", "trials": 24, "client.lr": LR, **swept}})
     assert scenario.origin is not None
     assert scenario.origin.search is not None
-    scorer = TrialScorer(scenario.origin.search.options.metric)
+    scorer = SearchTrialScorer(scenario.origin.search.options.metric)
     return scorer, generate_trials(scenario, scenario.origin.search, scorer)
 
 
@@ -136,7 +136,7 @@ def test_a_metric_that_no_trial_has_is_rejected_before_any_runs() -> None:
 
 
 def test_trial_status_distinguishes_diverged_from_failed() -> None:
-    scorer = TrialScorer("test_loss")
+    scorer = SearchTrialScorer("test_loss")
     assert scorer.score([RunResult(Path(), "diverged", exit_code=6)], None).status == "diverged"
     assert scorer.score([RunResult(Path(), "failed", exit_code=3)], None).status == "failed"
 

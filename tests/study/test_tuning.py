@@ -14,7 +14,7 @@ from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import EarlyStoppingConfig, from_dict
-from fedsim.study.search.tuning import TuningRequest, build_tuning_grid
+from fedsim.study.search.tuning import HyperparameterTuningOptions, build_tuning_grid
 
 TOY: dict[str, Any] = {
     "name": "toy",
@@ -145,7 +145,9 @@ def test_tuning_score_excludes_round_zero(tmp_path: Path) -> None:
 
 def test_tuning_runs_do_not_stop_at_the_target() -> None:
     scenario = from_dict(TOY | {"stop": {"metric": "test_loss", "target": 0.1, "max_bytes": 99}})
-    (cell,) = build_tuning_grid(TuningRequest({"client.lr": (0.1,)}), {"fedavg": scenario}, {"fedavg": ()}, [0]).points
+    (cell,) = build_tuning_grid(
+        HyperparameterTuningOptions({"client.lr": (0.1,)}), {"fedavg": scenario}, {"fedavg": ()}, [0]
+    ).points
     assert (cell.tuning_scenario.stop, cell.comparison_scenario.stop) == (
         EarlyStoppingConfig(max_bytes=99),
         scenario.stop,
@@ -178,7 +180,7 @@ def test_invalid_tune_option_is_rejected(tune: dict[str, Any], message: str, tmp
 
 def test_tuning_options_without_effect_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"--tune-metric: .*--tune"):
-        TuningRequest.from_options(None, metric="test_loss")
+        HyperparameterTuningOptions.from_options(None, metric="test_loss")
     entries = ["fedavg", {"name": "half", "validation": 0.5}]
     with pytest.raises(ScenarioError, match=r"--tune: .*`validation`"):
         fedsim.compare(DIGITS, entries, seeds=1, tune={"client.lr": [0.1, 0.2]}, out=tmp_path / "all")

@@ -22,7 +22,7 @@ VERDICT_LABELS: dict[str, str] = {"holds": "holds", "fails": "fails", "undecided
 
 
 @dataclass(frozen=True)
-class ClaimResult:
+class PaperClaimResult:
     """The result of testing one claim of a paper: the verdict, the measured difference and an optional note."""
 
     claim: Claim
@@ -57,7 +57,9 @@ class ClaimResult:
         }
 
 
-def check_claim(claim: Claim, values: Sequence[float], other_values: Sequence[float] | None = None) -> ClaimResult:
+def check_paper_claim(
+    claim: Claim, values: Sequence[float], other_values: Sequence[float] | None = None
+) -> PaperClaimResult:
     """Test a paper's claim that a method's metric is above, below or near that of another method or a number.
 
     `values` holds one value per seed for the claim's method, and `other_values` does so for the other method, if any.
@@ -67,7 +69,7 @@ def check_claim(claim: Claim, values: Sequence[float], other_values: Sequence[fl
     ignored.
 
     >>> claim = Claim(says="a is better", of="a", above="b")
-    >>> [check_claim(claim, values, [0.5, 0.6]).verdict for values in ([0.7, 0.81], [0.3, 0.41], [0.4, 0.7])]
+    >>> [check_paper_claim(claim, values, [0.5, 0.6]).verdict for values in ([0.7, 0.81], [0.3, 0.41], [0.4, 0.7])]
     ['holds', 'fails', 'undecided']
     """
     other = claim.comparison_baseline
@@ -77,11 +79,11 @@ def check_claim(claim: Claim, values: Sequence[float], other_values: Sequence[fl
     return _decide_verdict_on_paper_claim(claim, paired_difference(values, reference), len(values))
 
 
-def _decide_verdict_on_paper_claim(claim: Claim, difference: PairedDifference, seeds: int) -> ClaimResult:
+def _decide_verdict_on_paper_claim(claim: Claim, difference: PairedDifference, seeds: int) -> PaperClaimResult:
     low, high = difference.low, difference.high
     if difference.count < 2:
         reason = "nothing was measured" if difference.count == 0 else "an interval needs at least two seeds"
-        return ClaimResult(claim, "undecided", difference, reason)
+        return PaperClaimResult(claim, "undecided", difference, reason)
     if claim.comparison_kind == "within":
         holds, fails = -claim.by <= low and high <= claim.by, low > claim.by or high < -claim.by
     elif claim.comparison_kind == "above":
@@ -90,12 +92,12 @@ def _decide_verdict_on_paper_claim(claim: Claim, difference: PairedDifference, s
         holds, fails = high < -claim.by, low >= -claim.by
     excluded = seeds - difference.count
     note = f"{excluded} seed{'s' * (excluded > 1)} without a value excluded" if excluded else ""
-    return ClaimResult(claim, "holds" if holds else "fails" if fails else "undecided", difference, note)
+    return PaperClaimResult(claim, "holds" if holds else "fails" if fails else "undecided", difference, note)
 
 
 def check_rounds_to_target_claim(
     claim: Claim, rounds: Sequence[RoundsToTarget], other_rounds: Sequence[RoundsToTarget]
-) -> ClaimResult:
+) -> PaperClaimResult:
     """Test a paper's claim that one method reaches a target value in fewer or more rounds than another.
 
     If every run reached the target, the paired t-test decides. Otherwise the mean difference in rounds is unknown, and
@@ -111,25 +113,27 @@ def check_rounds_to_target_claim(
     missed = sum(run.censored for run in (*rounds, *other_rounds))
     missed_note = f"{missed} run{'s' * (missed > 1)} never reached the target"
     if claim.by or claim.times != 1 or claim.comparison_kind == "within":
-        return ClaimResult(claim, "undecided", no_difference, f"{missed_note}: the difference cannot be computed")
+        return PaperClaimResult(claim, "undecided", no_difference, f"{missed_note}: the difference cannot be computed")
     z, p = log_rank_test(rounds, other_rounds)
     note = f"{missed_note}; log-rank test" + (f", p = {p:.2g}" if isfinite(p) else ": too few runs reached the target")
     if not isfinite(p) or p >= 1 - CONFIDENCE_LEVEL or z == 0:
-        return ClaimResult(claim, "undecided", no_difference, note)
+        return PaperClaimResult(claim, "undecided", no_difference, note)
     sooner = z > 0
-    return ClaimResult(claim, "holds" if sooner == (claim.comparison_kind == "below") else "fails", no_difference, note)
+    return PaperClaimResult(
+        claim, "holds" if sooner == (claim.comparison_kind == "below") else "fails", no_difference, note
+    )
 
 
-def check_claimed_rounds_limit(claim: Claim, rounds: Sequence[RoundsToTarget]) -> ClaimResult:
+def check_claim_against_round_count(claim: Claim, rounds: Sequence[RoundsToTarget]) -> PaperClaimResult:
     """Test a paper's claim that a method reaches a target value in fewer or more than a fixed number of rounds.
 
     If a run never reached the target, its last round is used as a lower bound on the rounds needed. Such a run can show
     that the method needs more rounds than the claimed number. It can never show that the method needs fewer.
 
     >>> claim = Claim(says="", metric="rounds_to_target", of="a", below=87)
-    >>> check_claimed_rounds_limit(claim, [RoundsToTarget(45), RoundsToTarget(48), RoundsToTarget(46)]).verdict
+    >>> check_claim_against_round_count(claim, [RoundsToTarget(45), RoundsToTarget(48), RoundsToTarget(46)]).verdict
     'holds'
-    >>> [check_claimed_rounds_limit(claim, [RoundsToTarget(last, censored=True)] * 3).verdict for last in (50, 100)]
+    >>> [check_claim_against_round_count(claim, [RoundsToTarget(last, censored=True)] * 3).verdict for last in (50, 100)]
     ['undecided', 'fails']
     """
     limit = float(claim.comparison_baseline)

@@ -10,7 +10,7 @@ from typing import Any
 from fedsim.analysis import paper_figure
 from fedsim.analysis.cards.result import PaperReproductionResult
 from fedsim.analysis.figures import render_panels_png
-from fedsim.analysis.page.page import PageSection, page
+from fedsim.analysis.page.page import HtmlReportSection, page
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write
@@ -31,7 +31,7 @@ def read_card_json(folder: Path) -> dict[str, Any]:
     return CARD_FORMAT.upgrade(dict(json.loads((folder / JSON_FILE).read_bytes())), folder / JSON_FILE)
 
 
-def write_card_files(result: PaperReproductionResult) -> None:
+def write_paper_reproduction_files(result: PaperReproductionResult) -> None:
     """Write the results of reproducing a paper's experiment: card.json, report.html, and the curves as PNG and SVG."""
     folder, title = result.comparison.folder, result.card.title
     content = json.dumps(
@@ -40,7 +40,7 @@ def write_card_files(result: PaperReproductionResult) -> None:
     atomic_write(folder / JSON_FILE, f"{content}\n".encode())
     tables = [result.provenance_table, *result.tables, result.runs_table]
     command = f"<pre>fedsim reproduce {escape(result.name)}{' --quick' if result.quick else ''}</pre>"
-    sections = [*map(PageSection.from_table, tables), PageSection("How to reproduce", command)]
+    sections = [*map(HtmlReportSection.from_table, tables), HtmlReportSection("How to reproduce", command)]
     atomic_write(folder / HTML_FILE, page(title, result.comparison.panels, sections).encode())
     if result.comparison.panels:
         title = escape_control_characters(title)

@@ -9,13 +9,13 @@ from math import isfinite
 from typing import Any
 
 from fedsim.analysis.cards.claims import (
-    ClaimResult,
-    check_claim,
-    check_claimed_rounds_limit,
+    PaperClaimResult,
+    check_claim_against_round_count,
+    check_paper_claim,
     check_rounds_to_target_claim,
 )
 from fedsim.analysis.comparison import Comparison, build_comparison_tables, list_time_and_update_count_tables
-from fedsim.analysis.paired_statistics import t_interval
+from fedsim.analysis.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval
 from fedsim.scenario.card import Card, PublishedResult
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, RoundSelector, describe_metric_and_round
@@ -46,19 +46,19 @@ class PaperReproductionResult:
     cores: int
 
     @cached_property
-    def claim_results(self) -> tuple[ClaimResult, ...]:
+    def claim_results(self) -> tuple[PaperClaimResult, ...]:
         """The result of testing each of the paper's claims against the measurements."""
         return tuple(map(self._check_claim, self.card.claims))
 
-    def _check_claim(self, claim: Claim) -> ClaimResult:
+    def _check_claim(self, claim: Claim) -> PaperClaimResult:
         other = claim.comparison_baseline
         if claim.metric == ROUNDS_TO_TARGET:
             rounds = self.comparison.rounds_to_target[claim.of]
             if isinstance(other, str):
                 return check_rounds_to_target_claim(claim, rounds, self.comparison.rounds_to_target[other])
-            return check_claimed_rounds_limit(claim, rounds)
+            return check_claim_against_round_count(claim, rounds)
         other_values = self._get_metric_by_seed(claim.metric, other, claim.at) if isinstance(other, str) else None
-        return check_claim(claim, self._get_metric_by_seed(claim.metric, claim.of, claim.at), other_values)
+        return check_paper_claim(claim, self._get_metric_by_seed(claim.metric, claim.of, claim.at), other_values)
 
     def _get_metric_by_seed(self, metric: str, label: str, at: RoundSelector) -> list[float]:
         if at is not None:
@@ -74,7 +74,7 @@ class PaperReproductionResult:
         """Return, as text, the value that fedsim measured for a number published in the paper."""
         if published.metric == ROUNDS_TO_TARGET:
             return ", ".join(map(str, self.comparison.rounds_to_target[published.of]))
-        interval = t_interval(self._get_metric_by_seed(published.metric, published.of, published.at))
+        interval = compute_t_confidence_interval(self._get_metric_by_seed(published.metric, published.of, published.at))
         return format_mean_with_interval(interval) if interval.count else "–"
 
     @property

@@ -17,7 +17,7 @@ from fedsim.analysis.figures import MetricSubplot, render_panels_png
 from fedsim.analysis.frames import describe_stored_run, open_database_for_reading
 from fedsim.analysis.page import page
 from fedsim.analysis.run_grouping import (
-    RunDescription,
+    RunGroupingMetadata,
     SameScenarioRunGroup,
     describe_excluded_runs,
     find_common_scenario_name,
@@ -43,7 +43,7 @@ MAX_POINTS = 400
 
 
 @dataclass(frozen=True)
-class CurveFigure:
+class MetricCurvesFigure:
     """A figure of metric curves for runs in the results database. `config` sets its metrics, x axis and subplots."""
 
     store: Store
@@ -86,7 +86,7 @@ class CurveFigure:
         wanted = {*self.metrics, self._x_axis_metric} - {ROUND}
         return read_metric_curves(self.store, {(row.run, metric): -1 for row in self.rows for metric in wanted})
 
-    def _split_runs_by_panel(self) -> Iterator[tuple[str, list[RunDescription]]]:
+    def _split_runs_by_panel(self) -> Iterator[tuple[str, list[RunGroupingMetadata]]]:
         """Yield the caption and runs of each subplot: one per value of the `--panels` key, or one with all runs."""
         ordered = sorted(self.rows, key=lambda row: row.started)
         names = [row.name.removeprefix(f"{self.title}: ") for row in ordered]
@@ -175,6 +175,6 @@ def write_study_figure(folder: Path, runs: Iterable[RunResult], config: Figure) 
         with open_database_for_reading(folder) as store:
             if rows := tuple(store.runs(ids)):
                 try:
-                    atomic_write(folder / FIGURE_FILE, CurveFigure(store, rows, config).render("pdf"))
+                    atomic_write(folder / FIGURE_FILE, MetricCurvesFigure(store, rows, config).render("pdf"))
                 except ScenarioError as error:  # Training has finished, so this should not fail the command.
                     log.warning("%s was not written: %s", FIGURE_FILE, error)

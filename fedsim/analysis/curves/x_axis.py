@@ -49,7 +49,7 @@ def convert_metric_to_x_coordinates(metric: str, series: MetricSeries) -> Metric
     return rounds, values
 
 
-def plot_against_bytes(panel: MetricSubplot, sent: Mapping[str, Sequence[MetricSeries]]) -> MetricSubplot | None:
+def plot_against_bytes_sent(panel: MetricSubplot, sent: Mapping[str, Sequence[MetricSeries]]) -> MetricSubplot | None:
     """Return a copy of a plot with total bytes sent on the x axis, or None if all strategies sent about as much.
 
     `sent` holds the bytes sent in each round, by strategy label and then for each seed.

@@ -85,7 +85,7 @@ def render_forest_plot(panel: ForestPlot, labels: Sequence[str]) -> str:
             for value in (difference.low, difference.mean, difference.high)
         )
         bar = f'<i class="bar" style="left:{low:.2f}%;width:{high - low:.2f}%"></i>' if np.isfinite(high - low) else ""
-        dot = f'<b class="{"full" if difference.significant_direction else "open"}" style="left:{mean:.2f}%"></b>'
+        dot = f'<b class="{"full" if difference.sign_if_significant else "open"}" style="left:{mean:.2f}%"></b>'
         description = (
             f"{difference.mean:.4g} [{difference.low:.4g}, {difference.high:.4g}], p = {difference.p_value:.3g}"
         )

@@ -15,7 +15,7 @@ from fedsim.system.terminal import escape_control_characters
 
 
 @dataclass(frozen=True)
-class PageSection:
+class HtmlReportSection:
     """A titled section of an HTML report, below the charts. `body` is HTML. A `folded` section starts collapsed."""
 
     title: str
@@ -23,7 +23,7 @@ class PageSection:
     folded: bool = False
 
     @classmethod
-    def from_table(cls, table: TextTable, *, folded: bool = False) -> PageSection:
+    def from_table(cls, table: TextTable, *, folded: bool = False) -> HtmlReportSection:
         """Return a report section that shows a table. The text of every cell is HTML-escaped."""
         head = "".join(f'<th scope="col">{escape(cell)}</th>' for cell in table.header)
         rows = (
@@ -48,7 +48,7 @@ class PageSection:
         return f'<section class="card part" id="{self.anchor}">{heading}{self.body}</section>'
 
 
-def page(title: str, panels: Sequence[MetricSubplot | ForestPlot], sections: Sequence[PageSection] = ()) -> str:
+def page(title: str, panels: Sequence[MetricSubplot | ForestPlot], sections: Sequence[HtmlReportSection] = ()) -> str:
     """Return a self-contained HTML page with interactive charts. It supports dark mode, small screens and printing.
 
     Parameters

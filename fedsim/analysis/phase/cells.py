@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.paired_statistics import ConfidenceInterval, t_interval
+from fedsim.analysis.paired_statistics import ConfidenceInterval, compute_t_confidence_interval
 from fedsim.core.contracts import Vector
 
 MIN_ERROR = 1e-12
@@ -88,7 +88,7 @@ class PhaseDiagramCell:
         The error is measured against the update that full client participation would give. The result is the geometric
         mean over seeds, with its 95% confidence interval.
         """
-        return _exponentiate_log_interval(t_interval(self.log_update_errors[label]))
+        return _exponentiate_log_interval(compute_t_confidence_interval(self.log_update_errors[label]))
 
     @cached_property
     def strategies_by_update_error(self) -> list[str]:
@@ -97,7 +97,7 @@ class PhaseDiagramCell:
         The error is measured against the update that full participation would give. Strategies without results are left
         out.
         """
-        means = {label: t_interval(logs).mean for label, logs in self.log_update_errors.items()}
+        means = {label: compute_t_confidence_interval(logs).mean for label, logs in self.log_update_errors.items()}
         return sorted((label for label, mean in means.items() if np.isfinite(mean)), key=means.__getitem__)
 
     @cached_property
@@ -110,7 +110,7 @@ class PhaseDiagramCell:
             return {}
         best = self.log_update_errors[self.strategies_by_update_error[0]]
         return {
-            label: _exponentiate_log_interval(t_interval(self.log_update_errors[label] - best))
+            label: _exponentiate_log_interval(compute_t_confidence_interval(self.log_update_errors[label] - best))
             for label in self.strategies_by_update_error[1:]
         }
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.analysis.paired_statistics import ConfidenceInterval, t_interval
+from fedsim.analysis.paired_statistics import ConfidenceInterval, compute_t_confidence_interval
 from fedsim.analysis.phase.cells import PhaseDiagramAxis, PhaseDiagramCell
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.tables import TextTable
@@ -22,7 +22,7 @@ LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
 
 @dataclass(frozen=True)
-class BestStrategyPredictionCheck:
+class PredictedWinnerTest:
     """The results of training two strategies in one setting, to test which of them is better.
 
     `fedsim phase` predicts the best strategy for each cell of a grid of settings. It tests the prediction where a
@@ -51,7 +51,7 @@ class BestStrategyPredictionCheck:
         """
         # A distance of 0 has no logarithm.
         better, other = (np.log(np.maximum(distances, np.finfo(float).tiny)) for distances in self.distances)
-        return t_interval(better - other)
+        return compute_t_confidence_interval(better - other)
 
     @property
     def loss_difference(self) -> ConfidenceInterval:
@@ -59,11 +59,11 @@ class BestStrategyPredictionCheck:
 
         A negative value confirms the prediction.
         """
-        return t_interval(self.losses[0] - self.losses[1])
+        return compute_t_confidence_interval(self.losses[0] - self.losses[1])
 
 
 @dataclass(frozen=True)
-class PredictionConfirmationRate:
+class WinnerPredictionAccuracy:
     """How many of `trials` training experiments confirmed the strategy that `fedsim phase` predicted to be best."""
 
     confirmed: int
@@ -72,7 +72,7 @@ class PredictionConfirmationRate:
     """The number of trials with a significant difference in the opposite direction."""
 
     @classmethod
-    def from_paired_differences(cls, differences: Sequence[ConfidenceInterval]) -> PredictionConfirmationRate:
+    def from_paired_differences(cls, differences: Sequence[ConfidenceInterval]) -> WinnerPredictionAccuracy:
         """Count the training experiments in which the strategy predicted to be best beat its competitor.
 
         Each experiment gives one paired difference, such as in test loss. A negative mean confirms the prediction.
@@ -89,7 +89,7 @@ class PredictionConfirmationRate:
 
         The text includes a 95% Wilson (1927) confidence interval for the proportion.
 
-        >>> str(PredictionConfirmationRate(9, 10, 0)), str(PredictionConfirmationRate(0, 0, 0))
+        >>> str(WinnerPredictionAccuracy(9, 10, 0)), str(WinnerPredictionAccuracy(0, 0, 0))
         ('9 of 10 (90 %, interval 60 % to 98 %), 0 clearly contradicted', 'no trials')
         """
         if not self.trials:
@@ -135,7 +135,7 @@ class PhaseMap:
     seeds: tuple[int, ...]
     updates: int | None
     cells: tuple[PhaseDiagramCell, ...]
-    trials: tuple[BestStrategyPredictionCheck, ...] = ()
+    trials: tuple[PredictedWinnerTest, ...] = ()
     failed: tuple[RunResult, ...] = ()
 
     @property
@@ -144,7 +144,7 @@ class PhaseMap:
         return max((run.exit_code for run in self.failed), default=0)
 
     @property
-    def averaged_updates_label(self) -> str:
+    def num_averaged_updates_text(self) -> str:
         """Text for the title of a phase map, such as "the mean of 5 updates".
 
         `fedsim phase` averages several server updates of a strategy, and measures the error of that average against the
@@ -153,22 +153,22 @@ class PhaseMap:
         return {None: "a run's updates", 1: "one update"}.get(self.updates, f"the mean of {self.updates} updates")
 
     @property
-    def predictions_confirmed_by_distance(self) -> PredictionConfirmationRate:
+    def predictions_confirmed_by_distance(self) -> WinnerPredictionAccuracy:
         """How often training confirmed the strategy that `fedsim phase` predicted to be best, judged by model distance.
 
         The predicted strategy and a competitor each train a model. The prediction is confirmed if the predicted
         strategy's model ends closer to a reference model trained with full participation.
         """
-        return PredictionConfirmationRate.from_paired_differences([trial.log_distance_ratio for trial in self.trials])
+        return WinnerPredictionAccuracy.from_paired_differences([trial.log_distance_ratio for trial in self.trials])
 
     @property
-    def predictions_confirmed_by_loss(self) -> PredictionConfirmationRate:
+    def predictions_confirmed_by_loss(self) -> WinnerPredictionAccuracy:
         """How often training confirmed the strategy that `fedsim phase` predicted to be best, judged by test loss.
 
         The predicted strategy and a competitor each train a model. The prediction is confirmed if the predicted
         strategy ends with the lower test loss.
         """
-        return PredictionConfirmationRate.from_paired_differences([trial.loss_difference for trial in self.trials])
+        return WinnerPredictionAccuracy.from_paired_differences([trial.loss_difference for trial in self.trials])
 
     @property
     def table(self) -> pd.DataFrame:
@@ -225,7 +225,7 @@ class PhaseMap:
             rows.append((str(self.y.values[row]), *(_abbreviate_best_strategy_in_cell(cell, letters) for cell in line)))
         rows.append((f"{self.x.key}:", *(str(value) for value in self.x.values)))
         names = ", ".join(f"{letter} {label}" for label, letter in letters.items())
-        title = f"lowest squared error of {self.averaged_updates_label}: {names}; lowercase: not significant"
+        title = f"lowest squared error of {self.num_averaged_updates_text}: {names}; lowercase: not significant"
         return TextTable(title, (f"{self.y.key}:", *("" for _ in self.x.values)), tuple(rows))
 
 
@@ -246,8 +246,8 @@ def _build_update_error_table_row(phase_map: PhaseMap, cell: PhaseDiagramCell, l
         phase_map.x.key: cell.x,
         phase_map.y.key: cell.y,
         "strategy": label,
-        "bias2": t_interval(errors.bias2).mean,
-        "variance": t_interval(errors.variance).mean,
+        "bias2": compute_t_confidence_interval(errors.bias2).mean,
+        "variance": compute_t_confidence_interval(errors.variance).mean,
         "error": error.mean,
         "error_low": error.low,
         "error_high": error.high,

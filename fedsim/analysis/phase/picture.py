@@ -46,7 +46,7 @@ def render_phase_map(phase_map: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
             _label_best_strategy_region(axes, label, phase_map.cells)
         _mark_cells_with_tested_winner(axes, phase_map)
         _label_axes(axes, phase_map.x, phase_map.y)
-        subject = phase_map.averaged_updates_label
+        subject = phase_map.num_averaged_updates_text
         axes.set_title(f"Lowest squared error of {subject}, {escape_control_characters(phase_map.name)}")
         figure.text(0.015, 0.1 / height, _format_legend(phase_map), fontsize=8, va="bottom", linespacing=1.4)
         file = io.BytesIO()

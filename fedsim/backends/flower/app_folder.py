@@ -15,7 +15,7 @@ from flwr.supercore.object_ref import load_app
 
 from fedsim.core import ScenarioError
 from fedsim.plugins.source_files import is_library_file
-from fedsim.plugins.stale_modules import find_edited_files
+from fedsim.plugins.stale_modules import find_files_edited_since_import
 from fedsim.scenario.error_messages import did_you_mean
 
 KEY_VALUE_PATTERN = re.compile(r"(\S+?)=('[^']*'|\"[^\"]*\"|\S+)")
@@ -110,7 +110,7 @@ def import_app_component(app: FlowerApp, component: str) -> Any:
     _put_app_first_on_import_path(app.folder, module.partition(".")[0])
     try:
         loaded_app = load_app(reference, ScenarioError, app.folder)
-        find_edited_files(
+        find_files_edited_since_import(
             _find_imported_app_modules(app.folder).values()
         )  # record the files' contents, to detect later edits
         return loaded_app
@@ -142,7 +142,7 @@ def _put_app_first_on_import_path(folder: Path, package: str) -> None:
     Existing references to those modules stay valid. The app's own modules are unloaded too if their files were edited.
     """
     app_modules = _find_imported_app_modules(folder)
-    for name in app_modules if find_edited_files(app_modules.values()) else ():
+    for name in app_modules if find_files_edited_since_import(app_modules.values()) else ():
         del sys.modules[name]
     sys.path[:] = [str(folder), *(entry for entry in sys.path if entry != str(folder))]
     if not ((folder / package).is_dir() or (folder / f"{package}.py").is_file()):

@@ -24,8 +24,8 @@ from flwr.supercore import log
 
 from fedsim.backends.flower.app_folder import FlowerApp
 from fedsim.backends.flower.app_host import RUN_ID, copy_message
-from fedsim.backends.flower.app_participation import AppParticipation
-from fedsim.backends.grid import FIRST_NODE_ID, FixedNodeSetGrid
+from fedsim.backends.flower.app_participation import FlowerAppParticipationTracker
+from fedsim.backends.grid import FIRST_NODE_ID, FlowerGridWithFixedNodes
 from fedsim.core import ClusterLostError
 
 ASSIGNED_HOST_WAIT_FRACTION = 0.25
@@ -51,7 +51,7 @@ class PendingMessage:
         return self.message.metadata.message_id
 
 
-class AppGrid(FixedNodeSetGrid):
+class ServerAppMessageGrid(FlowerGridWithFixedNodes):
     """A thread-safe message queue between a Flower ServerApp and the worker processes that run the ClientApp.
 
     The callback `on_idle` is called whenever no work remains, before the last reply is delivered.
@@ -63,7 +63,7 @@ class AppGrid(FixedNodeSetGrid):
         num_nodes: int,
         num_hosts: int,
         on_idle: Callable[[], None] | None = None,
-        participation: AppParticipation | None = None,
+        participation: FlowerAppParticipationTracker | None = None,
     ) -> None:
         super().__init__(num_nodes)
         self.participation = participation
@@ -238,7 +238,7 @@ class AppGrid(FixedNodeSetGrid):
                 self._contexts[pending.node] = context
             self._busy.discard(pending.node)
             if self.participation is not None:
-                self.participation.record_reply(pending.node, reply)
+                self.participation.record_training_reply(pending.node, reply)
             if pending.message_id in self._sent:  # otherwise the ServerApp has stopped waiting for it
                 self._replies[pending.message_id] = reply
             if self._on_idle is not None and not self._busy and not self._waiting:

@@ -30,7 +30,7 @@ CapturedOutput = list[tuple[str, str]]
 """Captured output in order, as (`stdout` or `stderr`, text)."""
 
 
-class AppHost:
+class ClientAppRunner:
     """Loads a Flower app's ClientApp and runs it on the messages for any of the app's simulated nodes."""
 
     def __init__(self, app: FlowerApp, seed: int) -> None:
@@ -47,7 +47,7 @@ class AppHost:
         app's random draws.
         """
         new_context = Context(
-            **{**vars(context), "state": copy_records(context.state), "run_config": dict(context.run_config)}
+            **{**vars(context), "state": copy_message_records(context.state), "run_config": dict(context.run_config)}
         )
         seed_generators(self.seed, *key)
         try:
@@ -73,7 +73,7 @@ class AppHost:
         return Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, text), reply_to=message)
 
 
-class RemoteAppHost:
+class RayClientAppRunner:
     """Runs a Flower ClientApp in a Ray actor, and returns the app's printed and logged output with each reply."""
 
     def __init__(self, app: FlowerApp, seed: int) -> None:
@@ -87,7 +87,7 @@ class RemoteAppHost:
                 handler.setStream(sys.stdout)
         self._problem: ScenarioError | None = None
         try:
-            self._host = AppHost(app, seed)
+            self._host = ClientAppRunner(app, seed)
         # Reported by `report_startup`. Raising here would kill the actor and lose its output.
         except ScenarioError as problem:
             self._problem = problem
@@ -129,11 +129,11 @@ def set_flower_task_identity() -> None:
     TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, RUN_ID, SERVER_ID
 
 
-def copy_records(content: RecordDict) -> RecordDict:
+def copy_message_records(content: RecordDict) -> RecordDict:
     """Copy the records of a Flower message, so that changes by the receiver do not affect the sender.
 
     >>> sent = RecordDict({"config": ConfigRecord({"lr": 1.0, "steps": [1, 2]})})
-    >>> got = copy_records(sent)
+    >>> got = copy_message_records(sent)
     >>> got["config"]["lr"] *= 0.5
     >>> got["config"]["steps"].append(3)
     >>> sent["config"]
@@ -161,7 +161,7 @@ def copy_message(message: Message) -> Message:
     if message.has_error():
         copied = Message(error=copy.copy(message.error), metadata=metadata)  # type: ignore[call-overload]
     else:
-        copied = Message(content=copy_records(message.content), metadata=metadata)  # type: ignore[call-overload]
+        copied = Message(content=copy_message_records(message.content), metadata=metadata)  # type: ignore[call-overload]
     copied.metadata.delivered_at = delivered
     result: Message = copied
     return result

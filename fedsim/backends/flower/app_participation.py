@@ -30,7 +30,7 @@ AGGREGATE_METHODS = {"aggregate_train": "client", "aggregate_evaluate": "evaluat
 
 
 @dataclass
-class ObservedRound:
+class FlowerAppRoundRecord:
     """What happened in one round of a Flower app: which nodes were available, were asked to train, replied or failed.
 
     Round 0 is the evaluation before training. `metrics` holds the strategy's metrics by group: `client` for training,
@@ -45,14 +45,14 @@ class ObservedRound:
     metrics: dict[str, dict[str, float]] = field(default_factory=dict)
 
 
-class AppParticipation:
+class FlowerAppParticipationTracker:
     """Decides which nodes of a Flower app are available in each round, and records who trained and with what metrics.
 
-    The callback `on_round_end` receives the `ObservedRound` of each round when that round ends.
+    The callback `on_round_end` receives the `FlowerAppRoundRecord` of each round when that round ends.
     """
 
     def __init__(
-        self, process: ParticipationProcess, on_round_end: Callable[[ObservedRound], None] | None = None
+        self, process: ParticipationProcess, on_round_end: Callable[[FlowerAppRoundRecord], None] | None = None
     ) -> None:
         self.process = process
         self.params: dict[str, Any] = {}
@@ -61,7 +61,7 @@ class AppParticipation:
         self._batches = 0
         self._round: int | None = None
         self._polls: int | None = None
-        self._current: ObservedRound | None = None
+        self._current: FlowerAppRoundRecord | None = None
         self._lock = threading.RLock()  # reentrant, because `list_available_nodes` calls `close` with the lock held
 
     @contextmanager
@@ -91,7 +91,7 @@ class AppParticipation:
             available = self.process.cohort(round + self._extra_rounds)
             if round and (self._current is None or self._current.round < round):
                 self.close()
-                self._current = ObservedRound(round, available)
+                self._current = FlowerAppRoundRecord(round, available)
             # No node has been asked yet, so use the availability from the strategy's latest poll.
             elif self._current is not None and not self._current.invited:
                 self._current.available = available
@@ -111,7 +111,7 @@ class AppParticipation:
         """
         self._batches += any(message.metadata.message_type.startswith(MessageType.TRAIN) for message in messages)
 
-    def record_reply(self, node: int, reply: Message) -> None:
+    def record_training_reply(self, node: int, reply: Message) -> None:
         """Record a node's reply to a training message."""
         with self._lock:
             if self._current is None or not reply.metadata.message_type.startswith(MessageType.TRAIN):
@@ -130,7 +130,7 @@ class AppParticipation:
         scalars = {name: float(value) for name, value in (numbers or {}).items() if not isinstance(value, list)}
         with self._lock:
             if round == 0 and self._on_round_end is not None:
-                self._on_round_end(ObservedRound(0, np.zeros(0, np.int64), metrics={kind: scalars}))
+                self._on_round_end(FlowerAppRoundRecord(0, np.zeros(0, np.int64), metrics={kind: scalars}))
             elif self._current is not None and self._current.round == round:
                 self._current.metrics.setdefault(kind, {}).update(scalars)
 
@@ -142,7 +142,7 @@ class AppParticipation:
             self._current = None
 
     @contextmanager
-    def recording_rounds(self) -> Iterator[None]:
+    def recording_strategy_rounds(self) -> Iterator[None]:
         """Patch Flower's `Strategy.start` within the block, to record its rounds, metrics and final model."""
         participation, start = self, Strategy.start
 

@@ -18,9 +18,9 @@ from flwr.serverapp import ServerApp
 from flwr.supercore import log
 
 from fedsim.backends.flower.app_folder import FlowerApp, import_app_component
-from fedsim.backends.flower.app_grid import AppGrid
-from fedsim.backends.flower.app_host import RUN_ID, AppHost, CapturedOutput, RemoteAppHost
-from fedsim.backends.flower.app_participation import AppParticipation
+from fedsim.backends.flower.app_grid import ServerAppMessageGrid
+from fedsim.backends.flower.app_host import RUN_ID, CapturedOutput, ClientAppRunner, RayClientAppRunner
+from fedsim.backends.flower.app_participation import FlowerAppParticipationTracker
 from fedsim.backends.ray.session import open_ray_session
 from fedsim.backends.ray.version_check import check_versions
 from fedsim.clients.custom.random_generators import (
@@ -44,7 +44,7 @@ def run_app(
     hosts: int = 0,
     address: str = "local",
     seed: int = 0,
-    participation: AppParticipation | None = None,
+    participation: FlowerAppParticipationTracker | None = None,
 ) -> float:
     """Run a Flower app to completion, and return the ServerApp's duration in seconds.
 
@@ -69,14 +69,16 @@ def run_app(
         return _run_app_on_ray(app, num_nodes, min(hosts, num_nodes), seed, participation)
 
 
-def _run_app_in_this_process(app: FlowerApp, num_nodes: int, seed: int, world: AppParticipation | None) -> float:
-    host = AppHost(app, seed)
+def _run_app_in_this_process(
+    app: FlowerApp, num_nodes: int, seed: int, world: FlowerAppParticipationTracker | None
+) -> float:
+    host = ClientAppRunner(app, seed)
     saved_states: list[Any] = []
 
     def restore_random_state() -> None:
         restore_generator_states(saved_states.pop())
 
-    grid = AppGrid(app, num_nodes, 1, restore_random_state, world)
+    grid = ServerAppMessageGrid(app, num_nodes, 1, restore_random_state, world)
     with _running_server_app(app, grid, seed) as server:
         while server.is_alive():
             server.raise_if_server_app_is_stuck()
@@ -92,11 +94,13 @@ def _run_app_in_this_process(app: FlowerApp, num_nodes: int, seed: int, world: A
     return server.seconds
 
 
-def _run_app_on_ray(app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, world: AppParticipation | None) -> float:
+def _run_app_on_ray(
+    app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, world: FlowerAppParticipationTracker | None
+) -> float:
     import ray
 
     # No restarts, because a new actor would lack the state that the app keeps in its modules.
-    actor_class: Any = ray.remote(num_cpus=1, max_restarts=0)(RemoteAppHost)
+    actor_class: Any = ray.remote(num_cpus=1, max_restarts=0)(RayClientAppRunner)
     actors: list[Any] = [actor_class.remote(app, seed) for _ in range(num_hosts)]
     try:
         for worker in actors:
@@ -104,7 +108,7 @@ def _run_app_on_ray(app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, w
             _print_actor_output(output)
             if problem is not None:
                 raise ScenarioError(problem)
-        grid = AppGrid(app, num_nodes, num_hosts, participation=world)
+        grid = ServerAppMessageGrid(app, num_nodes, num_hosts, participation=world)
         for number, worker in enumerate(actors):
             threading.Thread(
                 target=_forward_messages_to_actor, args=(grid, number, worker), name=f"app-host-{number}", daemon=True
@@ -119,7 +123,7 @@ def _run_app_on_ray(app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, w
             ray.kill(worker, no_restart=True)
 
 
-def _forward_messages_to_actor(grid: AppGrid, number: int, actor: Any) -> None:
+def _forward_messages_to_actor(grid: ServerAppMessageGrid, number: int, actor: Any) -> None:
     """Forward messages to one Ray actor and deliver its replies, one at a time, until the grid is closed."""
     try:
         while not grid.closed:
@@ -168,7 +172,7 @@ def _log_node_failure(node: int, reason: str | None) -> None:
 class _ServerAppThread:
     """Runs a Flower app's ServerApp in a background thread, while the main thread serves its messages."""
 
-    def __init__(self, app: FlowerApp, grid: AppGrid) -> None:
+    def __init__(self, app: FlowerApp, grid: ServerAppMessageGrid) -> None:
         self.grid = grid
         self.seconds = 0.0
         self.failure: BaseException | None = None
@@ -227,12 +231,12 @@ class _ServerAppThread:
 
 
 @contextmanager
-def _running_server_app(app: FlowerApp, grid: AppGrid, seed: int) -> Iterator[_ServerAppThread]:
+def _running_server_app(app: FlowerApp, grid: ServerAppMessageGrid, seed: int) -> Iterator[_ServerAppThread]:
     """Run the ServerApp during the block, and raise its exception, if any, afterward."""
     server = _ServerAppThread(app, grid)
     with (
         temporarily_seed_random_generators(seed, 0, 0),
-        nullcontext() if grid.participation is None else grid.participation.recording_rounds(),
+        nullcontext() if grid.participation is None else grid.participation.recording_strategy_rounds(),
     ):
         server.start()
         try:

@@ -18,10 +18,10 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MessageType, R
 from flwr.common.serde import recorddict_from_proto, recorddict_to_proto
 from flwr.proto.recorddict_pb2 import RecordDict as ProtoRecordDict
 
-from fedsim.backends.arrays import ArrayView
+from fedsim.backends.arrays import ZeroCopyFlowerArray
 from fedsim.backends.flower import legacy_client
 from fedsim.backends.flower.app_folder import FlowerApp
-from fedsim.backends.flower.app_host import RUN_ID, AppHost
+from fedsim.backends.flower.app_host import RUN_ID, ClientAppRunner
 from fedsim.backends.grid import FIRST_NODE_ID
 from fedsim.clients import gpu
 from fedsim.clients.custom.kernel import BroadcastVectors, CustomTrainingResult, convert_user_metrics_to_floats
@@ -37,7 +37,7 @@ NUM_EXAMPLES_KEY = "num-examples"
 
 
 @dataclass(frozen=True)
-class ClientAppTraining:
+class ClientAppTrainingSettings:
     """The settings for training clients with a Flower ClientApp.
 
     They include the app's source files, so that machines without a copy of the app can run it.
@@ -51,7 +51,7 @@ class ClientAppTraining:
     @classmethod
     def from_scenario(
         cls, project: FlowerProject, run_config: Mapping[str, Any], train_config: Mapping[str, Any]
-    ) -> ClientAppTraining:
+    ) -> ClientAppTrainingSettings:
         """Build the settings for training clients with a Flower ClientApp, from a scenario.
 
         This reads the app's source files, and applies the scenario's `run_config` and `train_config` values.
@@ -67,7 +67,7 @@ class ClientAppTraining:
         Raise ScenarioError if the import fails.
         """
         app = FlowerApp(self.locate_app_source_folder(), "", self.project.client_app, self.run_config)
-        return _ClientAppTrainer(AppHost(app, seed), self, model, data.num_clients, work)
+        return _ClientAppTrainer(ClientAppRunner(app, seed), self, model, data.num_clients, work)
 
     def describe(self) -> str:
         """Return the text that names this ClientApp as the training method in the run's log."""
@@ -100,8 +100,8 @@ class _ClientAppTrainer:
 
     def __init__(
         self,
-        host: AppHost,
-        plan: ClientAppTraining,
+        host: ClientAppRunner,
+        plan: ClientAppTrainingSettings,
         model: FlatVectorModule,
         num_clients: int,
         work: LocalTrainingConfig,
@@ -121,7 +121,7 @@ class _ClientAppTrainer:
         self._model.load(start)
         arrays = ArrayRecord()
         for name, values in self._model.copy_state_dict().items():
-            arrays[name] = ArrayView(values)
+            arrays[name] = ZeroCopyFlowerArray(values)
         content = RecordDict({"arrays": arrays, "config": ConfigRecord(config)})
         if self._legacy:
             content = legacy_client.message_to_fit_arguments(content)
@@ -195,7 +195,7 @@ class _ClientAppTrainer:
                 raise PluginError(f"{self._location}: the ClientApp returned {len(arrays)} arrays, but {expected}")
             arrays = {name: arrays[str(index)] for index, name in enumerate(names)}
         trained = self._model.load_state_dict(arrays, self._location, "of the arrays in the reply,")
-        delta = self._model.require_finite(trained - start[: self._model.layout.size], self._location)
+        delta = self._model.require_finite_update(trained - start[: self._model.layout.size], self._location)
         return CustomTrainingResult(
             delta,
             self._model.read_buffers(),

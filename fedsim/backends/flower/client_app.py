@@ -22,7 +22,7 @@ from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.sums import DELTA
-from fedsim.system.remote_folder import CheckpointURL, call_node_with_remote_checkpoint
+from fedsim.system.remote_folder import RemoteCheckpointFolder, call_node_with_remote_checkpoint
 
 NODE_RECORD = "node"
 TIMING_RECORD = "timing"
@@ -38,7 +38,7 @@ QUERY_METHODS = (
 """The methods of a node that the server may call. Each argument and the result is an array or a JSON value."""
 
 
-class NodeApp(ClientApp):
+class NodeClientApp(ClientApp):
     """A Flower ClientApp that trains one or more groups of fedsim clients (nodes), in whichever process Flower chooses.
 
     Parameters
@@ -123,7 +123,7 @@ def _call_node_method(node: Node, action: str, values: list[Any]) -> RecordDict:
         f"a node that runs under Flower does not support the action {action!r}"
     )
     if action not in QUERY_METHODS and values[0] is not None:
-        values[0] = CheckpointURL(values[0]) if "://" in values[0] else Path(values[0])
+        values[0] = RemoteCheckpointFolder(values[0]) if "://" in values[0] else Path(values[0])
     return records.encode_remote_call_values(action, [call_node_with_remote_checkpoint(node, action, values)])
 
 

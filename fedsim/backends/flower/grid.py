@@ -272,7 +272,7 @@ class FlowerGrid(NodeGrid):
         self.has_lost_state = False
         return answers
 
-    def describe(self) -> dict[str, Any]:
+    def describe_backend_settings(self) -> dict[str, Any]:
         """Return the backend's name, the number of nodes and the training method."""
         return {"kind": "flower", "nodes": self.num_nodes, "training": self.training}
 

@@ -8,12 +8,16 @@ from typing import Any, ClassVar
 from flwr.app import RecordDict
 
 from fedsim.backends import records
-from fedsim.backends.grid import CollectedReplies, PendingTasks, RoundWork
+from fedsim.backends.grid import CollectedReplies, PendingTrainingTasks, RoundWork
 from fedsim.backends.host import HostSettings
-from fedsim.backends.hosted_grid import HostJob, WorkerPoolGrid
+from fedsim.backends.hosted_grid import WorkerPoolGrid, WorkerRoundJob
 from fedsim.backends.processes.fork_server import ForkServer
-from fedsim.backends.processes.hosts import ProcessHosts
-from fedsim.backends.processes.work_stealing import ClientCostFunction, balance_load, merge_replies
+from fedsim.backends.processes.hosts import WorkerProcessPool
+from fedsim.backends.processes.work_stealing import (
+    ClientCostFunction,
+    balance_clients_across_workers,
+    merge_split_task_replies,
+)
 from fedsim.backends.processes.worker import Worker
 
 
@@ -28,7 +32,7 @@ class ProcessGrid(WorkerPoolGrid):
     kind = "processes"
     has_local_nodes: ClassVar[bool] = True
     worker_type: ClassVar[type[Worker]] = Worker
-    hosts: ProcessHosts
+    hosts: WorkerProcessPool
 
     def __init__(
         self,
@@ -43,9 +47,11 @@ class ProcessGrid(WorkerPoolGrid):
     ) -> None:
         super().__init__(plan.work.timeout_s, costs, hosts, **options)
         self._cost = cost
-        self.hosts = ProcessHosts(self.worker_type, plan, data, self.assignable_nodes_by_host, fork_server, self.notice)
+        self.hosts = WorkerProcessPool(
+            self.worker_type, plan, data, self.assignable_nodes_by_host, fork_server, self.notice
+        )
 
-    def send_training_tasks(self, work: RoundWork) -> PendingTasks:
+    def send_training_tasks(self, work: RoundWork) -> PendingTrainingTasks:
         """Send a round's training tasks to the worker processes, without wrapping them in Flower messages."""
         if not isinstance(work, Mapping):
             return super().send_training_tasks(work)
@@ -53,25 +59,27 @@ class ProcessGrid(WorkerPoolGrid):
         if self._cost is None:
             pieces = [(host_of[node], node, task) for node, task in work.items()]
         else:
-            pieces = balance_load(work, host_of, len(self.nodes_by_host), self._cost)
+            pieces = balance_clients_across_workers(work, host_of, len(self.nodes_by_host), self._cost)
         sent = {str(number): piece for number, piece in enumerate(pieces)}
-        self.dispatch_to_hosts(next((task.round for task in work.values()), 0), sent)
-        return PendingTasks([*sent], work)
+        self.send_requests_to_chosen_hosts(next((task.round for task in work.values()), 0), sent)
+        return PendingTrainingTasks([*sent], work)
 
-    def collect(self, sent: PendingTasks) -> CollectedReplies:
+    def collect(self, sent: PendingTrainingTasks) -> CollectedReplies:
         """Wait for the replies to `send_training_tasks`, and return them with each worker's training time."""
         if sent.tasks is None:
             return super().collect(sent)
         replies: Any = self.gather_replies(sent.ids).values()  # Tasks are answered with `Reply` objects.
-        return CollectedReplies(merge_replies(replies), self.host_seconds)
+        return CollectedReplies(merge_split_task_replies(replies), self.host_seconds)
 
-    def build_host_jobs(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[HostJob]:
+    def build_host_jobs(
+        self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]
+    ) -> Iterable[WorkerRoundJob]:
         """Group a round's training tasks or Flower messages into one job per worker process, sorted by node."""
         for host, (round, contents) in shares.items():
             keys = sorted(contents, key=lambda key: contents[key][0])
-            yield HostJob(host, round, keys, [contents[key] for key in keys])
+            yield WorkerRoundJob(host, round, keys, [contents[key] for key in keys])
 
-    def send_jobs(self, jobs: Sequence[HostJob]) -> None:
+    def send_jobs(self, jobs: Sequence[WorkerRoundJob]) -> None:
         """Send all jobs of a round to their worker processes, without waiting for the results.
 
         The jobs are serialized together, so that the model is written to shared memory only once.
@@ -81,17 +89,17 @@ class ProcessGrid(WorkerPoolGrid):
         ):
             job.reference = self.hosts.send(job.host, "handle_all", packed)
 
-    def send_job(self, job: HostJob) -> Any:
+    def send_job(self, job: WorkerRoundJob) -> Any:
         """Send a round's training work to one worker process again after a failure.
 
         Return a reference with which to wait for the result.
         """
         return self.hosts.call(job.host, "handle_all", *self._build_worker_call_arguments(job))
 
-    def _build_worker_call_arguments(self, job: HostJob) -> tuple[Any, ...]:
+    def _build_worker_call_arguments(self, job: WorkerRoundJob) -> tuple[Any, ...]:
         return [(node, _decode_if_training_task(request)) for node, request in job.calls], self.published
 
-    def train_single_client(self, job: HostJob, call: tuple[Any, ...], client: int) -> Any:
+    def train_single_client(self, job: WorkerRoundJob, call: tuple[Any, ...], client: int) -> Any:
         """Start training one client alone, to find out whether it crashes the worker process.
 
         Return a reference with which to wait for the result.

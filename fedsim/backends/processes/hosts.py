@@ -34,7 +34,7 @@ on a busy machine or a network file system."""
 
 
 @dataclass
-class HostProcess:
+class WorkerProcessHandle:
     """The main process's handle on one worker process: its pid, connection, heartbeat socket and received results.
 
     A received result is kept until the next call to this worker. If another worker dies, the main process waits for all
@@ -79,8 +79,8 @@ class HostProcess:
             os.kill(self.pid, signal.SIGKILL)  # A frozen process would never handle SIGTERM.
 
 
-class ProcessHosts:
-    """Starts, calls and replaces the worker processes (hosts) of one run. This class implements `HostBackend`.
+class WorkerProcessPool:
+    """Starts, calls and replaces the worker processes (hosts) of one run. This class implements `WorkerPoolInterface`.
 
     Parameters
     ----------
@@ -125,7 +125,7 @@ class ProcessHosts:
 
     def call(self, host: int, method: str, *arguments: Any) -> int:
         """Start a method call in a worker process, and return the call's number to pass to `wait`."""
-        return self.send(host, method, self.packer.pack_without_changing_memory(arguments))
+        return self.send(host, method, self.packer.pickle_without_shared_memory_write(arguments))
 
     def send(self, host: int, method: str, packed: PickledValueWithArrays) -> int:
         """Start a call to a worker process with arguments that are already serialized. Return the call's number."""
@@ -200,17 +200,17 @@ class ProcessHosts:
         if self._own_fork_server is not None:  # A fork server that was passed in is closed by its creator.
             self._own_fork_server.close()
 
-    def _fork_worker_process(self, host: int) -> HostProcess:
+    def _fork_worker_process(self, host: int) -> WorkerProcessHandle:
         if not self._fork_server.is_alive:  # The fork server was killed, and its hosts with it.
             self._fork_server = self._own_fork_server = ForkServer()
-        handle = HostProcess(*self._fork_server.fork())
-        packed = self.packer.pack_without_changing_memory(
+        handle = WorkerProcessHandle(*self._fork_server.fork())
+        packed = self.packer.pickle_without_shared_memory_write(
             (self._start, self.nodes_of[host], self.plan.gpus[host] if self.plan.gpus else None)
         )
         # Regular calls are numbered from 1, so these numbers are free.
         for number, method, arguments in (
             (0, "open", packed),
-            (-1, "report_startup", self.packer.pack_without_changing_memory(())),
+            (-1, "report_startup", self.packer.pickle_without_shared_memory_write(())),
         ):
             with suppress(OSError):
                 handle.connection.send_bytes(pickle.dumps((number, method, arguments)))

@@ -55,7 +55,7 @@ class SharedMemoryPacker:
     True
     >>> first.read(reader)[1].sum()
     np.float64(49995000.0)
-    >>> packer.pack_without_changing_memory(("c", same)).arrays == first.arrays
+    >>> packer.pickle_without_shared_memory_write(("c", same)).arrays == first.arrays
     True
     >>> packer.close()
     """
@@ -83,7 +83,7 @@ class SharedMemoryPacker:
             self._shared_refs = dict(zip(large, self._shared.write(self._live_arrays), strict=True))
         return [self._build_pickled_value_with_arrays(body, arrays) for body, arrays in pickled]
 
-    def pack_without_changing_memory(self, value: Any) -> PickledValueWithArrays:
+    def pickle_without_shared_memory_write(self, value: Any) -> PickledValueWithArrays:
         """Pickle a value for another process, and leave the shared memory unchanged.
 
         An array that the last `write` put into shared memory is sent as a reference. Other arrays are copied.

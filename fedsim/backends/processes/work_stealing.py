@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from fedsim.core import Reply, Task
 from fedsim.core.contracts import Ids
-from fedsim.core.sums import add_statistics, join_partial_replies
+from fedsim.core.sums import add_training_statistics, join_partial_replies
 
 ClientCostFunction = Callable[[Ids], npt.NDArray[np.int64]]
 """Returns the number of examples that each of the given clients processes in a round."""
@@ -30,7 +30,7 @@ MAX_STOLEN_CLIENTS = 4
 """The most clients that a host takes over in a round. Each needs a float64 reply of the model's size."""
 
 
-def balance_load(
+def balance_clients_across_workers(
     tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: int, cost: ClientCostFunction
 ) -> list[AssignedTask]:
     """Move clients from the busiest worker process (host) to the least busy one as long as this shortens the round.
@@ -38,7 +38,7 @@ def balance_load(
     Return (host, node, task) triples in node order, and within a node in the order of its clients.
 
     >>> tasks = {node: Task(1, np.zeros(1), np.array(ids), {}) for node, ids in {0: [0, 2, 4, 6, 8], 1: [1]}.items()}
-    >>> pieces = balance_load(tasks, {0: 0, 1: 1}, 2, lambda clients: np.full(len(clients), 100))
+    >>> pieces = balance_clients_across_workers(tasks, {0: 0, 1: 1}, 2, lambda clients: np.full(len(clients), 100))
     >>> [(host, task.clients.tolist()) for host, _, task in pieces]
     [(0, [0, 2, 4]), (1, [6]), (1, [8]), (1, [1])]
     """
@@ -84,10 +84,10 @@ def _select_task_clients(task: Task, positions: Ids) -> Task:
     )
 
 
-def merge_replies(replies: Iterable[Reply]) -> list[Reply]:
+def merge_split_task_replies(replies: Iterable[Reply]) -> list[Reply]:
     """Combine the replies to tasks that were split for load balancing into one reply per node.
 
-    `replies` must be in the order of the tasks that `balance_load` returned.
+    `replies` must be in the order of the tasks that `balance_clients_across_workers` returned.
     """
     merged = []
     for _, (combined, *rest) in groupby(replies, lambda reply: reply.node):
@@ -96,9 +96,9 @@ def merge_replies(replies: Iterable[Reply]) -> list[Reply]:
                 combined,
                 clients=np.concatenate([combined.clients, piece.clients]),
                 sums={name: join_partial_replies(total, piece.sums[name]) for name, total in combined.sums.items()},
-                statistics=add_statistics(combined.statistics, piece.statistics),
+                statistics=add_training_statistics(combined.statistics, piece.statistics),
                 failures=combined.failures + piece.failures,
-                seconds=add_statistics(combined.seconds, piece.seconds),
+                seconds=add_training_statistics(combined.seconds, piece.seconds),
             )
         merged.append(combined)
     return merged

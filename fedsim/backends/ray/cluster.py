@@ -22,7 +22,7 @@ POLL_S = 0.5
 """Interval at which the driver looks for new machines while it waits for them."""
 
 
-def check_reachable(address: str) -> None:
+def check_cluster_reachable(address: str) -> None:
     """Check that a Ray cluster answers at `host:port`. Ray itself would keep trying for minutes.
 
     Raises
@@ -58,7 +58,7 @@ def list_live_machines() -> dict[str, dict[str, Any]]:
     return {node["NodeID"]: node for node in nodes() if node["Alive"]}
 
 
-def list_dead_services() -> list[str]:
+def list_dead_ray_processes() -> list[str]:
     """Return the names of Ray's background processes that this process started and that have died.
 
     This lets fedsim report the failure in time. Some time after the raylet (Ray's local scheduler) dies, Ray kills this
@@ -86,7 +86,7 @@ class ClusterFailureDetector:
         """
         import ray
 
-        ended = list_dead_services()
+        ended = list_dead_ray_processes()
         if ended:
             raise self._build_cluster_lost_error(f"Ray's {' and '.join(ended)} on this machine ended")
         now = time.monotonic()

@@ -11,9 +11,9 @@ from ray.exceptions import ObjectLostError, RayTaskError
 
 from fedsim.backends import records
 from fedsim.backends.host import HostSettings
-from fedsim.backends.hosted_grid import HostJob, LostError, WorkerPoolGrid
+from fedsim.backends.hosted_grid import LostError, WorkerPoolGrid, WorkerRoundJob
 from fedsim.backends.ray import transport
-from fedsim.backends.ray.hosts import HostActor, RayHosts
+from fedsim.backends.ray.hosts import HostActor, RayActorPool
 from fedsim.backends.ray.transport import LargeArrayRecord, NodeCall, RayJob, SharedRecordRef
 from fedsim.backends.shared_memory import SharedMemory
 from fedsim.core.errors import ClusterLostError, HostLostError
@@ -55,7 +55,7 @@ class RayGrid(WorkerPoolGrid):
 
     kind = "ray"
     actor_type: ClassVar[type[HostActor]] = _HostActor
-    hosts: RayHosts
+    hosts: RayActorPool
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class RayGrid(WorkerPoolGrid):
     ) -> None:
         super().__init__(plan.work.timeout_s, costs, hosts, **options)
         self._shared = SharedMemory()
-        self.hosts = RayHosts(
+        self.hosts = RayActorPool(
             self.actor_type,
             plan,
             data,
@@ -85,7 +85,7 @@ class RayGrid(WorkerPoolGrid):
 
     def build_host_jobs(
         self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, RecordDict]]]]
-    ) -> Iterable[HostJob]:
+    ) -> Iterable[WorkerRoundJob]:
         """Build one job for each Ray actor. Large arrays are sent separately, through shared memory on this machine."""
         large: dict[int, LargeArrayRecord] = {}
         jobs = [transport.build_ray_job(host, round, contents, large) for host, (round, contents) in shares.items()]
@@ -93,12 +93,12 @@ class RayGrid(WorkerPoolGrid):
             transport.write_large_records(self._shared, large.values())
         return jobs
 
-    def send_job(self, job: HostJob) -> Any:
+    def send_job(self, job: WorkerRoundJob) -> Any:
         """Send one round's training work to its Ray actor, and return the Ray object reference of the result."""
         large = self._build_actor_call_arguments(job)
         return self.hosts.call(job.host, "handle_all", job.calls, len(large), *large, *self.published)
 
-    def _wait_for_job_result(self, job: HostJob) -> Any:
+    def _wait_for_job_result(self, job: WorkerRoundJob) -> Any:
         """Wait for an actor's result. Raise HostLostError if it needs gossip models from an actor that was lost."""
         try:
             return super()._wait_for_job_result(job)
@@ -110,18 +110,18 @@ class RayGrid(WorkerPoolGrid):
                 ) from cause
             raise
 
-    def train_single_client(self, job: HostJob, call: tuple[Any, ...], client: int) -> Any:
+    def train_single_client(self, job: WorkerRoundJob, call: tuple[Any, ...], client: int) -> Any:
         """Start training one client alone, to find out whether it crashes the Ray actor.
 
         Return a reference with which to wait for the result.
         """
         return self.hosts.call(job.host, "train_single_client", call, client, *self._build_actor_call_arguments(job))
 
-    def _build_actor_call_arguments(self, job: HostJob) -> list[Any]:
+    def _build_actor_call_arguments(self, job: WorkerRoundJob) -> list[Any]:
         assert isinstance(job, RayJob)
         return [large.get_reference(job.host in self.hosts.local_hosts) for large in job.large_records]
 
-    def unpack_host_reply(self, job: HostJob, answer: Any) -> Any:
+    def unpack_host_reply(self, job: WorkerRoundJob, answer: Any) -> Any:
         """Return a Ray actor's result, with the large arrays from its shared memory put back into the replies.
 
         Raises

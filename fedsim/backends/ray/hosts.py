@@ -113,8 +113,8 @@ def _send_heartbeats(heartbeat_key: str) -> None:
         time.sleep(HEARTBEAT_S)
 
 
-class RayHosts:
-    """Starts, calls and replaces the Ray actors (hosts) of one run. This class implements `HostBackend`.
+class RayActorPool:
+    """Starts, calls and replaces the Ray actors (hosts) of one run. This class implements `WorkerPoolInterface`.
 
     Parameters
     ----------
@@ -259,7 +259,7 @@ class RayHosts:
 
     def close(self) -> None:
         """Kill all Ray actors of the run. If the local Ray session has died, its cleanup kills them instead."""
-        for actor in [] if ray_cluster.list_dead_services() else self.actors:
+        for actor in [] if ray_cluster.list_dead_ray_processes() else self.actors:
             ray.kill(actor, no_restart=True)
         self.actors = []
         self._test_memory.close()

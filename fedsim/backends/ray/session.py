@@ -21,7 +21,7 @@ from unittest.mock import patch
 
 from fedsim.backends.heartbeat import WAIT_NOTICE_S
 from fedsim.backends.ray import reaper
-from fedsim.backends.ray.cluster import check_reachable
+from fedsim.backends.ray.cluster import check_cluster_reachable
 from fedsim.backends.ray.reaper import SESSION_VARIABLE, clean_up_session
 from fedsim.core import CapacityError, ClusterLostError
 from fedsim.environment_variables import SINGLE_THREAD_VARIABLES
@@ -89,7 +89,7 @@ def choose_ray_temp_folder() -> str:
     return "/tmp"
 
 
-def build_local_resources(cpus: int) -> dict[str, int]:
+def build_local_ray_resource_options(cpus: int) -> dict[str, int]:
     """Return the CPU and memory arguments of `ray.init` for starting Ray on this machine.
 
     Ray gets enough CPUs for `cpus` actors, and an object store that fits this process's memory limit.
@@ -129,9 +129,9 @@ def open_ray_session(
     reaper_process = None if folder is None else _start_cleanup_process(folder)
     options: dict[str, Any] = {"namespace": "fedsim", "log_to_driver": False, "logging_level": logging.ERROR}
     if folder is not None:
-        options |= {**build_local_resources(cpus), "include_dashboard": False, "_temp_dir": str(folder)}
+        options |= {**build_local_ray_resource_options(cpus), "include_dashboard": False, "_temp_dir": str(folder)}
     elif address != "auto":
-        check_reachable(address)
+        check_cluster_reachable(address)
     before = dict(os.environ)
     try:
         with (

@@ -15,8 +15,8 @@ import ray
 from flwr.app import ArrayRecord, RecordDict
 
 from fedsim.backends import arrays
-from fedsim.backends.arrays import ArrayView
-from fedsim.backends.hosted_grid import HostJob
+from fedsim.backends.arrays import ZeroCopyFlowerArray
+from fedsim.backends.hosted_grid import WorkerRoundJob
 from fedsim.backends.shared_memory import SharedArrayRef, SharedMemory, SharedMemoryReader
 
 INLINE_BYTES = 100_000
@@ -51,7 +51,7 @@ class LargeArrayRecord:
 
 
 @dataclass(kw_only=True)
-class RayJob(HostJob):
+class RayJob(WorkerRoundJob):
     """The work of one Ray actor in one round, with the large arrays that are sent separately from its messages."""
 
     large_records: list[LargeArrayRecord]
@@ -140,4 +140,7 @@ def _write_arrays_to_shared_memory(shared: SharedMemory, records: Sequence[Any])
 def _is_large_array_record(record: Any) -> TypeGuard[ArrayRecord]:
     if not isinstance(record, ArrayRecord):
         return False
-    return sum(a.numpy().nbytes if isinstance(a, ArrayView) else len(a.data) for a in record.values()) > INLINE_BYTES
+    return (
+        sum(a.numpy().nbytes if isinstance(a, ZeroCopyFlowerArray) else len(a.data) for a in record.values())
+        > INLINE_BYTES
+    )

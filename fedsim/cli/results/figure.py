@@ -43,7 +43,7 @@ def figure(
     --------
     fedsim figure runs/short --y test_accuracy,test_loss --out figure.pdf
     """
-    from fedsim.analysis.curves.plot import FIGURE_FORMATS, CurveFigure
+    from fedsim.analysis.curves.plot import FIGURE_FORMATS, MetricCurvesFigure
     from fedsim.analysis.frames import choose_results_database, open_database_for_reading, select_runs
     from fedsim.core import ScenarioError
     from fedsim.system.files import atomic_write
@@ -63,7 +63,7 @@ def figure(
             if scenario is None
             else _find_runs_of_scenario(database.runs(), scenario.name)
         )
-        curves = CurveFigure(database, tuple(rows), config)
+        curves = MetricCurvesFigure(database, tuple(rows), config)
         parts, excluded = curves.render_panels(kind) if each else {"": curves.render(kind)}, curves.excluded_runs_note
     for panel_name, content in parts.items():
         path = out.with_stem(f"{out.stem}-{panel_name}") if panel_name else out

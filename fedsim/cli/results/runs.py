@@ -41,14 +41,14 @@ def runs(
     from fedsim.analysis.frames import open_database_for_reading
     from fedsim.analysis.run_grouping import find_distinguishing_settings
     from fedsim.metrics.registry import get_display_name
-    from fedsim.store.queries import read_run_list_fingerprint
+    from fedsim.store.queries import read_run_list_change_marker
     from fedsim.store.search import RunFilter, find_runs
     from fedsim.system.terminal import escape_control_characters
 
     with open_database_for_reading(store) as database:
         matches = find_runs(database, RunFilter(text=search, tag=tag))
         rows = {row.run: row for row in database.runs([match.run for match in matches[:limit]])}
-        has_runs = read_run_list_fingerprint(database)[0] > 0
+        has_runs = read_run_list_change_marker(database)[0] > 0
     shown = [match for match in matches[:limit] if match.run in rows]
     differences = find_distinguishing_settings(list(rows.values()))
     extra_columns = {

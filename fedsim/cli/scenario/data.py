@@ -13,7 +13,7 @@ from fedsim.cli.options import SetOption
 if TYPE_CHECKING:
     from fedsim.core import ClientData
     from fedsim.data import QuadraticData
-    from fedsim.data.summary import DataSummary
+    from fedsim.data.summary import PartitionSummary
     from fedsim.scenario import Scenario
 
 
@@ -116,13 +116,13 @@ def _download_dataset(name: str | None, local_files: Path | None, source: str | 
     typer.echo(f"{name}: {'' if fetched else 'already '}in {datasets[name].folder}, checksums verified")
 
 
-def _print_partition(scenario: Scenario, dataset: ClientData, summary: DataSummary) -> None:
+def _print_partition(scenario: Scenario, dataset: ClientData, summary: PartitionSummary) -> None:
     import numpy as np
 
     from fedsim.core import TargetSpec
     from fedsim.core.input_fields import find_input_fields
     from fedsim.data.reading.table_columns import join_names_for_message
-    from fedsim.data.reading.table_texts import TextTable
+    from fedsim.data.reading.table_texts import UntokenizedTextData
     from fedsim.data.table import Table
 
     labels = dataset.num_classes
@@ -163,7 +163,7 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: DataSumma
     typer.echo(f"\ntest split  {len(dataset.test) if dataset.test else 0:,} examples")
     targets = TargetSpec.from_data(dataset)
     kind = f"{targets.num_classes} classes" if targets.num_classes else "numbers"
-    is_text, inputs = isinstance(dataset, TextTable), find_input_fields(dataset)
+    is_text, inputs = isinstance(dataset, UntokenizedTextData), find_input_fields(dataset)
     if is_text:
         typer.echo("features    text, for the model's tokenizer")
     elif inputs is not None:

@@ -48,7 +48,7 @@ def participation(
     from fedsim.participation.devices import build_process_and_clock
     from fedsim.participation.schedules.plots import write_schedule_plots
     from fedsim.participation.schedules.report import schedule_statistics_to_dict
-    from fedsim.participation.schedules.statistics import summarize_process
+    from fedsim.participation.schedules.statistics import summarize_participation_process
     from fedsim.scenario import load, slugify
     from fedsim.system.terminal import escape_control_characters
 
@@ -69,7 +69,7 @@ def participation(
     data = loaded.load_data()
     environment = EnvironmentInfo(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
     process, _ = build_process_and_clock(loaded.participation, loaded.devices, environment)
-    summary = summarize_process(process, rounds or loaded.rounds)
+    summary = summarize_participation_process(process, rounds or loaded.rounds)
     sample = _pick_evenly_spaced_clients(data.num_clients)
     labels = data.label_counts(sample)
     rates = (summary.participation_rates if summary.probabilities is None else summary.probabilities)[sample]
@@ -121,7 +121,7 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     clients = Table("fastest first", box=None, pad_edge=False)
     for name in ("seconds per update", "updates", "target weight", "effective weight"):
         clients.add_column(name, justify="right")
-    for total in statistics.build_arrival_totals_table(numbers):
+    for total in statistics.build_async_statistics_table(numbers):
         totals.add_row(*total)
     for row in statistics.build_client_speed_table(counts, population.weights, effective):
         clients.add_row(*row)

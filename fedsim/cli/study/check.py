@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 if TYPE_CHECKING:
-    from fedsim.study.conformance import CheckReport
+    from fedsim.study.conformance import ConformanceReport
 
 
 def check(
@@ -42,7 +42,7 @@ def check(
         raise typer.Exit(1)
 
 
-def _print_conformance_results(report: CheckReport) -> None:
+def _print_conformance_results(report: ConformanceReport) -> None:
     """Print each conformance check's outcome, the property it tests and what it observed, wrapped to the terminal."""
     column = max(len(row.outcome) for row in report.rows) + 2
     indent, width = " " * column, max(shutil.get_terminal_size().columns, 2 * column)

@@ -134,8 +134,8 @@ def compare(
     from fedsim.analysis.paper_table import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
     from fedsim.analysis.tuning import TUNING_FILE as TUNING
     from fedsim.study.compare import compare as run_all
-    from fedsim.study.compare import parse_target
-    from fedsim.study.search.tuning import TuningRequest
+    from fedsim.study.compare import parse_target_metric_value
+    from fedsim.study.search.tuning import HyperparameterTuningOptions
 
     with exit_on_interrupt_signal():
         comparison = run_all(
@@ -143,9 +143,9 @@ def compare(
             seeds=seed_list,
             out=out,
             baseline=baseline,
-            target=None if target is None else parse_target(target),
+            target=None if target is None else parse_target_metric_value(target),
             last=last,
-            tune=TuningRequest.from_options(tune, tune_seeds, tune_metric),
+            tune=HyperparameterTuningOptions.from_options(tune, tune_seeds, tune_metric),
             overwrite=overwrite,
             parallel=parallel,
             lanes=lanes,

@@ -10,7 +10,7 @@ from fedsim.cli.options import ScenarioArgument, SetOption
 
 if TYPE_CHECKING:
     from fedsim.scenario import ValueWithSource
-    from fedsim.study.resource_estimates import RunEstimate, TrialRunTimings
+    from fedsim.study.resource_estimates import RunResourceEstimate, TrialRunTimings
 
 
 def plan(
@@ -45,7 +45,7 @@ def plan(
     estimate.check_memory_and_disk_suffice()
 
 
-def _format_scenario_settings(estimate: RunEstimate) -> list[str]:
+def _format_scenario_settings(estimate: RunResourceEstimate) -> list[str]:
     rows = [
         (key, _format_setting_value(setting.value), _format_setting_origin(setting))
         for key, setting in estimate.settings.items()
@@ -67,7 +67,7 @@ def _format_setting_origin(setting: ValueWithSource) -> str:
     return setting.source
 
 
-def _describe_cohort_sizes(estimate: RunEstimate) -> list[str]:
+def _describe_cohort_sizes(estimate: RunResourceEstimate) -> list[str]:
     cohorts = estimate.cohorts
     observed = f"{cohorts.smallest:,} to {cohorts.largest:,} in the first {cohorts.sampled_rounds:,} rounds"
     sample_note = "" if cohorts.is_exact else f", as in the first {cohorts.sampled_rounds:,} rounds"
@@ -79,7 +79,7 @@ def _describe_cohort_sizes(estimate: RunEstimate) -> list[str]:
     ]
 
 
-def _format_memory_and_disk_needs(estimate: RunEstimate) -> list[str]:
+def _format_memory_and_disk_needs(estimate: RunResourceEstimate) -> list[str]:
     from fedsim.engine.run.memory_capacity import format_bytes
 
     rows = [(need.name, format_bytes(need.nbytes), need.resource, need.note) for need in estimate.requirements]
@@ -94,7 +94,7 @@ def _format_memory_and_disk_needs(estimate: RunEstimate) -> list[str]:
     return lines
 
 
-def _describe_time_estimate(estimate: RunEstimate) -> list[str]:
+def _describe_time_estimate(estimate: RunResourceEstimate) -> list[str]:
     speed = estimate.timings
     if speed is None or estimate.total_s is None:
         return ["time    not estimated: no rounds were run"]

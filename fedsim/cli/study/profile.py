@@ -10,7 +10,7 @@ import typer
 from fedsim.cli.options import ScenarioArgument, SetOption, create_console
 
 if TYPE_CHECKING:
-    from fedsim.study.profiling.profile import Profile
+    from fedsim.study.profiling.profile import RunTimeProfile
 
 PNG_FILE = "profile.png"
 
@@ -49,7 +49,7 @@ def profile(
         typer.echo(f"\npicture of the median round: {out / PNG_FILE}")
 
 
-def _print_profile(timings: Profile) -> None:
+def _print_profile(timings: RunTimeProfile) -> None:
     from rich.table import Table
     from rich.text import Text
 

@@ -58,12 +58,14 @@ def reproduce(
         )
     from fedsim.analysis.cards.files import HTML_FILE, JSON_FILE, PNG_FILE, SVG_FILE
     from fedsim.cli.study.compare import print_failed_or_empty_runs, print_run_result
-    from fedsim.study.reproduce import read_card
+    from fedsim.study.reproduce import load_paper_reproduction_card
     from fedsim.study.reproduce import reproduce as run
     from fedsim.study.seeds import parse_seeds
 
     if not quiet:
-        print_scenario_warnings(read_card(card, collect_scenario_overrides(set_, device), quick=quick))
+        print_scenario_warnings(
+            load_paper_reproduction_card(card, collect_scenario_overrides(set_, device), quick=quick)
+        )
     with exit_on_interrupt_signal():
         result = run(
             card,

@@ -20,14 +20,14 @@ def get_union_members(annotation: Any) -> Sequence[Any]:
     return get_args(annotation) if origin in (Union, UnionType) else [annotation]
 
 
-def get_item_type(annotation: Any, key: str) -> Any:
+def get_container_item_type(annotation: Any, key: str) -> Any:
     """Return the type of the item at `key` in a list or mapping type, or Any if it is unknown.
 
     >>> (
-    ...     get_item_type(list[int] | None, "0"),
-    ...     get_item_type(tuple[int, str], "1"),
-    ...     get_item_type(dict[str, float], "x"),
-    ...     get_item_type(int, "0"),
+    ...     get_container_item_type(list[int] | None, "0"),
+    ...     get_container_item_type(tuple[int, str], "1"),
+    ...     get_container_item_type(dict[str, float], "x"),
+    ...     get_container_item_type(int, "0"),
     ... )
     (<class 'int'>, <class 'str'>, <class 'float'>, typing.Any)
     """

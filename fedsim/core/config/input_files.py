@@ -20,7 +20,7 @@ from stat import S_ISREG
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
-from fedsim.core.config.annotations import get_item_type
+from fedsim.core.config.annotations import get_container_item_type
 from fedsim.core.config.class_cache import cache_per_class
 from fedsim.core.errors import InputsChangedError, ScenarioError
 
@@ -182,12 +182,12 @@ def iterate_input_files(
                 )
     elif isinstance(config, Mapping):
         for name, value in config.items():
-            yield from iterate_input_files(value, folder, (*key, str(name)), get_item_type(annotation, name))
+            yield from iterate_input_files(value, folder, (*key, str(name)), get_container_item_type(annotation, name))
     elif isinstance(config, list | tuple):
         for number, value in enumerate(config):
             if not isinstance(value, int | float):  # skip numbers quickly, because their lists can be long
                 yield from iterate_input_files(
-                    value, folder, (*key, str(number)), get_item_type(annotation, str(number))
+                    value, folder, (*key, str(number)), get_container_item_type(annotation, str(number))
                 )
     elif isinstance(resolved := resolve_input_paths(config, annotation, folder), Path):
         yield InputFile(key, "", resolved)
@@ -206,11 +206,13 @@ def resolve_input_paths(value: Any, annotation: Any, folder: str) -> Any:
         return value if mark is None or (mark.or_name and not path.is_file()) else path
     if isinstance(value, Mapping):
         return {
-            name: resolve_input_paths(inner, get_item_type(annotation, name), folder) for name, inner in value.items()
+            name: resolve_input_paths(inner, get_container_item_type(annotation, name), folder)
+            for name, inner in value.items()
         }
     if isinstance(value, list | tuple):
         return type(value)(
-            resolve_input_paths(item, get_item_type(annotation, str(k)), folder) for k, item in enumerate(value)
+            resolve_input_paths(item, get_container_item_type(annotation, str(k)), folder)
+            for k, item in enumerate(value)
         )
     if is_dataclass(value) and not isinstance(value, type):
         types = {f.name: get_field_types(type(value))[f.name] for f in fields(value) if f.init}
@@ -277,7 +279,7 @@ def read_file_size_and_timestamps(path: str) -> FileSignature:
     return stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino
 
 
-def iterate_files(folder: str, prefix: str = "") -> Iterator[str]:
+def iterate_files_in_folder(folder: str, prefix: str = "") -> Iterator[str]:
     """Yield the relative paths of all files below a folder, sorted by name. Hidden files and folders are skipped."""
     with os.scandir(folder) as entries:
         listing = sorted(
@@ -285,7 +287,7 @@ def iterate_files(folder: str, prefix: str = "") -> Iterator[str]:
         )
     for name, is_folder in listing:
         if is_folder:
-            yield from iterate_files(os.path.join(folder, name), f"{prefix}{name}/")
+            yield from iterate_files_in_folder(os.path.join(folder, name), f"{prefix}{name}/")
         else:
             yield prefix + name
 
@@ -297,7 +299,7 @@ def _read_folder_metadata(folder: str) -> FileSignature:
     """
     size = changed = touched = 0
     hasher = sha256()
-    for name in iterate_files(folder):
+    for name in iterate_files_in_folder(folder):
         try:
             signature = read_file_size_and_timestamps(os.path.join(folder, name))
         except OSError as error:
@@ -314,7 +316,7 @@ def _has_reliable_timestamps(signature: FileSignature) -> bool:
 def _hash_path(path: str, signature: FileSignature) -> str:
     if os.path.isdir(path):
         hasher = sha256()
-        for name in iterate_files(path):
+        for name in iterate_files_in_folder(path):
             hasher.update(os.fsencode(f"{name}\0{_hash_path(os.path.join(path, name), signature)}"))
         return hasher.hexdigest()
     with open(path, "rb") as stream:

@@ -57,10 +57,10 @@ def get_config_options(config: Any, *, preset: bool = False) -> dict[str, Any]:
     return {name: value for name, value in values.items() if name not in implied or value != implied[name]}
 
 
-def format_short_value(value: Any) -> str:
+def format_option_value_for_label(value: Any) -> str:
     """Format an option's value for a short label.
 
-    >>> format_short_value(0.50), format_short_value(None), format_short_value((0.5,) * 60)
+    >>> format_option_value_for_label(0.50), format_option_value_for_label(None), format_option_value_for_label((0.5,) * 60)
     ('0.5', 'null', '[60 values]')
     """
     if isinstance(value, bool | None):

@@ -20,7 +20,7 @@ class TaggedConfigUnion:
 
     key: str
 
-    def get_tag(self, cls: type) -> str:
+    def get_scenario_name_of_class(self, cls: type) -> str:
         """Return the name that selects a config class in a scenario, such as `cosine` in `kind: cosine`.
 
         The name is the default value of the class's field `key`.
@@ -31,7 +31,7 @@ class TaggedConfigUnion:
 
     def get_config_classes(self, union: Any) -> dict[str, type]:
         """Return the alternative config classes of a scenario section, keyed by the names that select them."""
-        return {self.get_tag(cls): cls for cls in (get_args(union) or (union,))}
+        return {self.get_scenario_name_of_class(cls): cls for cls in (get_args(union) or (union,))}
 
     def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> dict[str, Any]:
         """Return the Pydantic schema for a scenario section that can be one of several config classes.

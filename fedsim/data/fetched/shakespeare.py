@@ -15,8 +15,8 @@ from fedsim.core.rng import create_generator
 from fedsim.data.config import DownloadedDataset
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.files import read_file_bytes
-from fedsim.data.reading.shakespeare_roles import collect_speeches
-from fedsim.data.reading.token_windows import WindowSplitter, encode_characters
+from fedsim.data.reading.shakespeare_roles import collect_speeches_by_role
+from fedsim.data.reading.token_windows import TokenWindowSplitter, encode_characters
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,7 +63,7 @@ class Shakespeare(DownloadedDataset):
 
         Clients are numbered play by play, in the order in which the roles first speak.
         """
-        plays = (collect_speeches(_read_text(path)).values() for path in self._find_play_files().values())
+        plays = (collect_speeches_by_role(_read_text(path)).values() for path in self._find_play_files().values())
         texts = [text for play in plays for text in play if len(text) >= self.min_characters]
         if not texts:
             raise ScenarioError(
@@ -77,7 +77,7 @@ class Shakespeare(DownloadedDataset):
             # Sorting keeps the roles in their order.
             chosen = np.sort(create_generator(seed, "data.clients").permutation(len(parts))[: self.clients])
             parts = [parts[role] for role in chosen]
-        windows = WindowSplitter(self.window, self.stride or self.window, self.test_fraction)
+        windows = TokenWindowSplitter(self.window, self.stride or self.window, self.test_fraction)
         return windows.build_client_data(parts, vocabulary_size, "shakespeare")
 
     def _find_play_files(self) -> dict[str, Path]:

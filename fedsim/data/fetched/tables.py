@@ -13,7 +13,12 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.data.config import DownloadedDataset
-from fedsim.data.partitioned import Partitioned, hold_out_per_client, hold_out_stratified, partition_examples
+from fedsim.data.partitioned import (
+    Partitioned,
+    hold_out_client_test_sets,
+    hold_out_stratified_test_set,
+    partition_examples,
+)
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.files import read_file_bytes
 from fedsim.data.reading.normalization import Normalization, normalize_data
@@ -57,9 +62,9 @@ class DownloadedTable(DownloadedDataset):
         x = np.concatenate([_encode_column(column) for column in columns], axis=1)
         values, numbers = np.unique(classes, return_inverse=True)
         y = numbers.astype(np.int64)
-        train = hold_out_stratified(y, self.test_fraction, seed)
+        train = hold_out_stratified_test_set(y, self.test_fraction, seed)
         partitioned = partition_examples(x, y, self.partition, self.clients, len(values), seed=seed, train=train)
-        return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
+        return normalize_data(hold_out_client_test_sets(partitioned, self.test_per_client, seed), self.normalise)
 
     def _find_file(self) -> Path:
         source = self._require_download()

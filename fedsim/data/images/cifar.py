@@ -16,7 +16,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
-from fedsim.data.partitioned import Partitioned, hold_out_per_client, partition_examples
+from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets, partition_examples
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.cifar_batches import read_cifar_batch
@@ -84,7 +84,7 @@ class CifarDataset(DatasetConfig, ABC):
         partitioned = partition_examples(
             x, y, self.partition, self.clients, self.num_classes, seed=seed, test=test, divisor=255.0
         )
-        return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
+        return normalize_data(hold_out_client_test_sets(partitioned, self.test_per_client, seed), self.normalise)
 
     @property
     def _download_source(self) -> Source:

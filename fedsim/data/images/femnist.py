@@ -15,7 +15,7 @@ from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import (
     Partitioned,
     build_partitioned_dataset,
-    hold_out_per_client,
+    hold_out_client_test_sets,
     select_train_indices_per_client,
 )
 from fedsim.data.reading.files import check_file_integrity
@@ -94,7 +94,7 @@ class Femnist(DatasetConfig):
             train = select_train_indices_per_client(owners, self.test_fraction, seed)
             owners = owners[train]
         pooled = build_partitioned_dataset(x, users.y, owners, len(users.names), _CLASSES, train=train, test=test)
-        return normalize_data(hold_out_per_client(pooled, self.test_per_client, seed), self.normalise)
+        return normalize_data(hold_out_client_test_sets(pooled, self.test_per_client, seed), self.normalise)
 
     def _find_train_folder(self, folder: str) -> Path:
         directory = resolve_path(self.path, folder)

@@ -16,7 +16,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
-from fedsim.data.partitioned import Partitioned, hold_out_per_client, partition_examples
+from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets, partition_examples
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.files import check_file_integrity, check_files_exist, find_required_files, read_file_bytes
@@ -86,7 +86,7 @@ class IdxDataset(DatasetConfig, ABC):
         partitioned = partition_examples(
             x, y, self.partition, self.clients, classes, seed=seed, test=(test_x, test_y), divisor=255.0
         )
-        return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
+        return normalize_data(hold_out_client_test_sets(partitioned, self.test_per_client, seed), self.normalise)
 
     def _list_file_names(self) -> dict[str, list[str]]:
         """Return the accepted names of the training and test image and label files, with or without `.gz`."""

@@ -13,10 +13,10 @@ import numpy as np
 from annotated_types import Ge, Gt, Le, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.input_files import FOLDER_SUFFIX, InputPath, iterate_files, resolve_path
+from fedsim.core.config.input_files import FOLDER_SUFFIX, InputPath, iterate_files_in_folder, resolve_path
 from fedsim.data.config import DatasetConfig
 from fedsim.data.lazy import Array, LazyData, attach_lazy_example_reader, create_row_number_placeholders
-from fedsim.data.partitioned import hold_out_per_client
+from fedsim.data.partitioned import hold_out_client_test_sets
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
@@ -120,7 +120,7 @@ class ImageFolder(DatasetConfig):
             class_names=classes,
         )
         reader = ImageReader(root, names, self.size, self.crop, self.flip)
-        held_out = hold_out_per_client(numbered, self.test_per_client, seed)
+        held_out = hold_out_client_test_sets(numbered, self.test_per_client, seed)
         return attach_lazy_example_reader(held_out, reader, seed, divisor=255.0, normalise=self.normalise)
 
     def _resolve_folders(self, folder: str) -> dict[str, Path]:
@@ -164,7 +164,7 @@ def _find_images(key: str, directory: Path, skipped: list[str] | None = None) ->
     """
     first: list[str] = []
     try:
-        for name in iterate_files(str(directory)):
+        for name in iterate_files_in_folder(str(directory)):
             if not name.lower().endswith(EXTENSIONS):
                 if skipped is not None and "/" in name:
                     skipped.append(name)

@@ -12,7 +12,7 @@ from typing import Annotated
 
 from fedsim.core.config.catalog import discover_config_classes
 from fedsim.core.config.tagged_unions import OneOf
-from fedsim.data.partitions.config import Partition, PoolPartition
+from fedsim.data.partitions.config import Partition, PooledDataPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.plugin import EXTENSION_POINT
 
@@ -26,12 +26,12 @@ def get_catalog() -> dict[str, type[Partition]]:
     return discover_config_classes(__name__, __path__, "kind")
 
 
-def list_partitions_without_client_ids() -> Mapping[str, type[PoolPartition]]:
+def list_partitions_without_client_ids() -> Mapping[str, type[PooledDataPartition]]:
     """Return the config classes of the partitions that need no client ids (all but `natural`), by name."""
-    return {kind: cls for kind, cls in get_catalog().items() if issubclass(cls, PoolPartition)}
+    return {kind: cls for kind, cls in get_catalog().items() if issubclass(cls, PooledDataPartition)}
 
 
-AnyPoolPartition = Annotated[PoolPartition, OneOf("kind", list_partitions_without_client_ids, EXTENSION_POINT)]
+AnyPoolPartition = Annotated[PooledDataPartition, OneOf("kind", list_partitions_without_client_ids, EXTENSION_POINT)]
 """The type of `data.partition` for datasets without client ids: any partition except `natural`."""
 
 AnyPartition = Annotated[Partition, OneOf("kind", get_catalog, EXTENSION_POINT)]

@@ -19,10 +19,10 @@ NO_CLIENT = -1
 """The client index that marks an example which no client gets."""
 
 
-def group_by_client(owners: Ints, clients: int) -> tuple[Ints, Ints]:
+def group_examples_by_client(owners: Ints, clients: int) -> tuple[Ints, Ints]:
     """Return the example indices sorted by client, and the offset at which each client's indices start.
 
-    >>> group_by_client(np.array([1, 0, 1]), clients=2)
+    >>> group_examples_by_client(np.array([1, 0, 1]), clients=2)
     (array([1, 0, 2]), array([0, 1, 3]))
     """
     offsets = np.zeros(clients + 1, np.int64)
@@ -39,12 +39,12 @@ def check_enough_examples(examples: int, clients: int, minimum: int) -> None:
         )
 
 
-def sort_by_label(labels: Ints, seed: int) -> Ints:
+def sort_examples_by_label(labels: Ints, seed: int) -> Ints:
     """Return the example indices sorted by label, in random order within each label."""
-    return shuffle_within_groups(labels, seed, "partition.shuffle")
+    return shuffle_examples_within_groups(labels, seed, "partition.shuffle")
 
 
-def shuffle_within_groups(groups: Ints, seed: int, purpose: str) -> Ints:
+def shuffle_examples_within_groups(groups: Ints, seed: int, purpose: str) -> Ints:
     """Return the example indices sorted by group (a label or a client), in random order within each group."""
     shuffled = create_generator(seed, purpose).permutation(len(groups))
     return shuffled[np.argsort(groups[shuffled], kind="stable")]
@@ -57,7 +57,7 @@ def assign_examples_label_by_label(
 
     `draw_shares(label)` gives the proportions in which the clients receive the examples of that label.
     """
-    order = sort_by_label(labels, seed)
+    order = sort_examples_by_label(labels, seed)
     owners = np.empty(len(labels), np.int64)
     start = 0
     for label, count in enumerate(np.bincount(labels).tolist()):
@@ -77,7 +77,7 @@ def assign_examples_by_shares(count: int, shares: npt.NDArray[np.float64]) -> In
     return np.minimum(np.searchsorted(np.cumsum(shares), midpoints, side="right"), len(shares) - 1).astype(np.int64)
 
 
-def top_up_small_clients(owners: Ints, clients: int, minimum: int, seed: int) -> Ints:
+def fill_clients_to_minimum_size(owners: Ints, clients: int, minimum: int, seed: int) -> Ints:
     """Move random examples from the largest clients to the smallest, until each has at least `minimum` examples.
 
     The clients that give up examples all end with the same number of examples, to within one.
@@ -96,7 +96,7 @@ def top_up_small_clients(owners: Ints, clients: int, minimum: int, seed: int) ->
     # The cap frees `spare` examples too many, so some donors keep one more.
     sizes[np.flatnonzero(counts > low)[:spare]] += 1
 
-    order = shuffle_within_groups(owners, seed, "partition.top_up")
+    order = shuffle_examples_within_groups(owners, seed, "partition.top_up")
     # The rank of each example within its client, in random order.
     rank = np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)
     donated = order[rank >= np.repeat(sizes, counts)]

@@ -20,7 +20,7 @@ class Partition(ABC):
 
 
 @dataclass(frozen=True, kw_only=True)
-class PoolPartition(Partition):
+class PooledDataPartition(Partition):
     """The base class of partitions that divide one pool of examples among the clients, such as IID or Dirichlet.
 
     Each example goes to at most one client, and the seed determines the result.

@@ -13,13 +13,13 @@ from fedsim.data.partitions.assignment import (
     Ints,
     assign_examples_label_by_label,
     check_enough_examples,
-    top_up_small_clients,
+    fill_clients_to_minimum_size,
 )
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.config import PooledDataPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class Dirichlet(PoolPartition):
+class Dirichlet(PooledDataPartition):
     """Label skew: each label's examples are divided in proportion to a Dirichlet(alpha) draw over the clients.
 
     Yurochkin et al., "Bayesian nonparametric federated learning of neural networks", ICML 2019, section 4. This is the
@@ -41,7 +41,7 @@ class Dirichlet(PoolPartition):
         owners = assign_examples_label_by_label(
             labels, seed, lambda label: create_generator(seed, "partition.dirichlet", label).dirichlet(alphas)
         )
-        return top_up_small_clients(owners, clients, self.min_examples, seed)
+        return fill_clients_to_minimum_size(owners, clients, self.min_examples, seed)
 
     @property
     def required_examples_per_client(self) -> int:

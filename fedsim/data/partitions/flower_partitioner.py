@@ -13,7 +13,7 @@ import numpy as np
 
 from fedsim.core.rng import derive_rng_key
 from fedsim.data.partitions.assignment import NO_CLIENT, Ints
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.config import PooledDataPartition
 from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, read_plugin_options
 from fedsim.plugins.reference import PluginRef
@@ -21,7 +21,7 @@ from fedsim.plugins.reference import PluginRef
 ROW_NUMBER_COLUMN = "row"
 
 
-def is_partitioner(target: Any) -> bool:
+def is_flower_partitioner(target: Any) -> bool:
     """Return whether `target` is a class with the interface of a flwr-datasets partitioner."""
     return isinstance(target, type) and all(hasattr(target, name) for name in ("load_partition", "num_partitions"))
 
@@ -57,4 +57,6 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
     needs_labels = any(option.name == "partition_by" for option in options)
     methods = {"assign_clients": assign_clients, "needs_class_labels": property(lambda self: needs_labels)}
-    return build_plugin_config(extension_point, plugin_ref, "kind", PoolPartition, options=passed, methods=methods)
+    return build_plugin_config(
+        extension_point, plugin_ref, "kind", PooledDataPartition, options=passed, methods=methods
+    )

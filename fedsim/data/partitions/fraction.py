@@ -11,11 +11,11 @@ from annotated_types import Gt, Le
 from fedsim.core.rng import create_generator
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import NO_CLIENT, Ints
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.config import PooledDataPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fraction(PoolPartition):
+class Fraction(PooledDataPartition):
     """Uses a random fraction of the training examples, and divides them among the clients with another partition.
 
     Of n examples, round(share * n) are used. The test set is not reduced. For example, FedStale's experiments use a

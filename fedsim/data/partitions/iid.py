@@ -9,11 +9,11 @@ import numpy as np
 
 from fedsim.core.rng import create_generator
 from fedsim.data.partitions.assignment import Ints, check_enough_examples
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.config import PooledDataPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class Iid(PoolPartition):
+class Iid(PooledDataPartition):
     """Assigns the examples to clients at random. The clients' sizes differ by at most one."""
 
     kind: Literal["iid"] = "iid"

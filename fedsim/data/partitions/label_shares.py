@@ -10,12 +10,17 @@ from annotated_types import Ge, Gt
 
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import create_generator
-from fedsim.data.partitions.assignment import Ints, check_enough_examples, sort_by_label, top_up_small_clients
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.assignment import (
+    Ints,
+    check_enough_examples,
+    fill_clients_to_minimum_size,
+    sort_examples_by_label,
+)
+from fedsim.data.partitions.config import PooledDataPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class LabelShares(PoolPartition):
+class LabelShares(PooledDataPartition):
     """Label skew with nearly equal client sizes: each client draws its label proportions from a Dirichlet.
 
     Wang and Ji, "A lightweight method for tackling unknown participation statistics in federated averaging", ICLR 2024,
@@ -45,8 +50,8 @@ class LabelShares(PoolPartition):
         check_enough_examples(len(labels), clients, self.min_examples)
         classes = int(labels.max()) + 1
         shares = create_generator(seed, "partition.label_shares").dirichlet(np.full(classes, self.alpha), clients)
-        return top_up_small_clients(
-            assign_examples_by_label_shares(labels, shares, sort_by_label(labels, seed)),
+        return fill_clients_to_minimum_size(
+            assign_examples_by_label_shares(labels, shares, sort_examples_by_label(labels, seed)),
             clients,
             self.min_examples,
             seed,

@@ -13,11 +13,11 @@ from fedsim.core import ScenarioError
 from fedsim.core.rng import create_generator
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import NO_CLIENT, Ints
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.config import PooledDataPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class LabelSwap(PoolPartition):
+class LabelSwap(PooledDataPartition):
     """Simulates concept shift by swapping two labels at a fraction of the clients.
 
     The examples are first divided among the clients by another partition, which the option `of` names.

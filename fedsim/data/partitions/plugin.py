@@ -12,7 +12,7 @@ import numpy as np
 
 from fedsim.data.partitions import flower_partitioner
 from fedsim.data.partitions.assignment import Ints
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.config import PooledDataPartition
 from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
@@ -29,7 +29,7 @@ PARTITION_ARGUMENTS = ("labels", "clients", "seed")
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the dataclass that holds the options of a user's own data partitioner (`data.partition`)."""
     target = plugin_ref.target
-    if flower_partitioner.is_partitioner(target):
+    if flower_partitioner.is_flower_partitioner(target):
         return flower_partitioner.build_config_class(extension_point, plugin_ref)
     is_class = isinstance(target, type)
     method = "owners" if hasattr(target, "owners") else "assign_clients"
@@ -66,7 +66,12 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         return _check_assignment(assignment, len(labels), clients, plugin_ref)
 
     return build_plugin_config(
-        extension_point, plugin_ref, "kind", PoolPartition, options=options, methods={"assign_clients": assign_clients}
+        extension_point,
+        plugin_ref,
+        "kind",
+        PooledDataPartition,
+        options=options,
+        methods={"assign_clients": assign_clients},
     )
 
 

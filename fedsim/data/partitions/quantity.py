@@ -13,13 +13,13 @@ from fedsim.data.partitions.assignment import (
     Ints,
     assign_examples_by_shares,
     check_enough_examples,
-    top_up_small_clients,
+    fill_clients_to_minimum_size,
 )
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.config import PooledDataPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class Quantity(PoolPartition):
+class Quantity(PooledDataPartition):
     """Quantity skew: examples are assigned at random, with client sizes proportional to exp(sigma z), z ~ N(0, 1)."""
 
     kind: Literal["quantity"] = "quantity"
@@ -37,7 +37,7 @@ class Quantity(PoolPartition):
         owners[create_generator(seed, "partition.shuffle").permutation(len(labels))] = assign_examples_by_shares(
             len(labels), sizes / sizes.sum()
         )
-        return top_up_small_clients(owners, clients, self.min_examples, seed)
+        return fill_clients_to_minimum_size(owners, clients, self.min_examples, seed)
 
     @property
     def required_examples_per_client(self) -> int:

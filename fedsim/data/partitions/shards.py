@@ -9,12 +9,12 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core.rng import create_generator
-from fedsim.data.partitions.assignment import Ints, check_enough_examples, sort_by_label
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.assignment import Ints, check_enough_examples, sort_examples_by_label
+from fedsim.data.partitions.config import PooledDataPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class Shards(PoolPartition):
+class Shards(PooledDataPartition):
     """Sorts the examples by label, cuts them into equal shards, and gives each client `per_client` random shards.
 
     McMahan et al., "Communication-efficient learning of deep networks from decentralized data", AISTATS 2017,
@@ -34,7 +34,7 @@ class Shards(PoolPartition):
         # Each client id occurs `per_client` times.
         shard_owners = create_generator(seed, "partition.shards").permutation(shards) % clients
         owners = np.empty(len(labels), np.int64)
-        owners[sort_by_label(labels, seed)] = shard_owners[np.arange(len(labels)) * shards // len(labels)]
+        owners[sort_examples_by_label(labels, seed)] = shard_owners[np.arange(len(labels)) * shards // len(labels)]
         return owners
 
     @property

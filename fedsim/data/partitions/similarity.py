@@ -9,12 +9,12 @@ import numpy as np
 from annotated_types import Ge, Le
 
 from fedsim.core.rng import create_generator
-from fedsim.data.partitions.assignment import Ints, check_enough_examples, sort_by_label
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.assignment import Ints, check_enough_examples, sort_examples_by_label
+from fedsim.data.partitions.config import PooledDataPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class Similarity(PoolPartition):
+class Similarity(PooledDataPartition):
     """Assigns a fraction of the examples at random. The rest is sorted by label and cut into one block per client.
 
     Karimireddy et al., "SCAFFOLD: stochastic controlled averaging for federated learning", ICML 2020, section 7 ("s %
@@ -36,7 +36,7 @@ class Similarity(PoolPartition):
         shuffled = create_generator(seed, "partition.similarity").permutation(count)
         is_sorted = np.ones(count, bool)
         is_sorted[shuffled[:num_random]] = False
-        order = sort_by_label(labels, seed)
+        order = sort_examples_by_label(labels, seed)
         ids = np.arange(clients)
         block_sizes = (count - num_random) // clients + (ids < (count - num_random) % clients)
         sizes = count // clients + (ids < count % clients)

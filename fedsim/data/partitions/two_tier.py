@@ -15,13 +15,13 @@ from fedsim.data.partitions.assignment import (
     Ints,
     assign_examples_label_by_label,
     check_enough_examples,
-    top_up_small_clients,
+    fill_clients_to_minimum_size,
 )
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.config import PooledDataPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class TwoTier(PoolPartition):
+class TwoTier(PooledDataPartition):
     """Label skew that correlates with client speed: fast and slow clients get different shares of each label.
 
     Of N clients, the first round(share * N) are the fast tier, as in the `two_level` distribution of speeds and
@@ -64,7 +64,7 @@ class TwoTier(PoolPartition):
             within = [rng.dirichlet(np.full(size, self.alpha)) for size in (fast, clients - fast)]
             return np.concatenate([part * draw for part, draw in zip(between, within, strict=True)])
 
-        return top_up_small_clients(
+        return fill_clients_to_minimum_size(
             assign_examples_label_by_label(labels, seed, draw_shares), clients, self.min_examples, seed
         )
 

@@ -15,11 +15,11 @@ from fedsim.data.partitioned import (
     Features,
     Partitioned,
     build_partitioned_dataset,
-    hold_out_stratified,
+    hold_out_stratified_test_set,
     partition_examples,
     select_train_indices_per_client,
 )
-from fedsim.data.partitions.config import Partition, PoolPartition
+from fedsim.data.partitions.config import Partition, PooledDataPartition
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.npz_headers import ArrayHeader
 from fedsim.data.reading.targets import convert_targets_to_classes_or_floats
@@ -59,23 +59,23 @@ def partition_arrays(
     ScenarioError : an array is missing, holds NaN, or has a wrong type, shape or length.
     """
     column = partition.column if isinstance(partition, Natural) else None
-    for key, message in check_arrays(arrays, source, column, arrays if names is None else names):
+    for key, message in check_array_shapes_and_dtypes(arrays, source, column, arrays if names is None else names):
         raise ScenarioError(f"data.{key}: {message}")
     for key, message in find_unscaled_pixel_problems(arrays, source) if divisor is None else ():
         raise ScenarioError(f"data.{key}: {message}")
     divisor = divisor or 1.0
     allow_token_ids = allow_token_ids and divisor == 1.0
     x, targets = (
-        convert_features(source, arrays, "x", tokens=allow_token_ids),
+        convert_features_to_storage_dtype(source, arrays, "x", tokens=allow_token_ids),
         convert_targets_to_classes_or_floats(source, arrays["y"], arrays.get("y_test"), is_regression=is_regression),
     )
     y: Any = targets.y
     test = (
         None
         if targets.y_test is None
-        else (convert_features(source, arrays, "x_test", tokens=allow_token_ids), targets.y_test)
+        else (convert_features_to_storage_dtype(source, arrays, "x_test", tokens=allow_token_ids), targets.y_test)
     )
-    if isinstance(partition, PoolPartition) and partition.needs_class_labels and not targets.has_single_labels:
+    if isinstance(partition, PooledDataPartition) and partition.needs_class_labels and not targets.has_single_labels:
         kind = "sequences of classes" if targets.num_classes else "numbers"
         raise ScenarioError(
             f"data.partition.kind: {partition.kind} needs class labels, but the targets are {kind}; use iid or quantity"
@@ -97,14 +97,14 @@ def partition_arrays(
             x, y, owners, clients, targets.num_classes, train=train, test=test, divisor=divisor
         )
     else:
-        if clients is None or not isinstance(partition, PoolPartition):
+        if clients is None or not isinstance(partition, PooledDataPartition):
             raise ScenarioError(
                 f"data.clients: is required by the {partition.kind} partition; set the number of clients, or give each "
                 "row a client id"
             )
         if test is None:
             # Regression targets are not stratified.
-            train = hold_out_stratified(
+            train = hold_out_stratified_test_set(
                 y if targets.has_single_labels else np.zeros(len(y), np.int64), test_fraction, seed
             )
         partitioned = partition_examples(
@@ -117,7 +117,7 @@ def partition_arrays(
     )
 
 
-def check_arrays(
+def check_array_shapes_and_dtypes(
     arrays: Mapping[str, Array | ArrayHeader], source: str, column: str | None, names: Iterable[str]
 ) -> Iterator[tuple[str, str]]:
     """Yield (scenario key, error message) pairs for dataset arrays that are missing or have a wrong dtype or shape.
@@ -230,7 +230,7 @@ def _format_object_dtype_error(name: str, kind: str) -> str:
     return f"{name} holds Python objects; save it with .astype({kind})"
 
 
-def convert_features(source: str, arrays: Mapping[str, Array], name: str, *, tokens: bool) -> Features:
+def convert_features_to_storage_dtype(source: str, arrays: Mapping[str, Array], name: str, *, tokens: bool) -> Features:
     """Convert a feature array to its stored form: uint8 and token ids are unchanged, and all else becomes float32.
 
     Arrays of shape (n,) and (n, height, width) get a second axis of size 1.

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.config.stored_input import is_loading_saved_scenario
-from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames, convert_dataframe
+from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames, convert_dataframe_to_arrays
 from fedsim.data.reading.table_columns import join_names_for_message
 from fedsim.plugins.content_hash import (
     as_array,
@@ -24,7 +24,7 @@ from fedsim.plugins.dataset_cache import (
     CachedExamples,
     drop_cached_examples,
     get_cached_examples,
-    tracking_total_loaded_size,
+    tracking_dataset_memory_use,
     warn_if_loaded_data_is_large,
 )
 from fedsim.plugins.errors import InvalidPluginError
@@ -68,7 +68,7 @@ class DatasetArrays:
     class_names: Array | None = None
 
 
-def convert_dataset(data: Any, columns: ColumnNames, client_column: str = "client") -> DatasetArrays:
+def convert_custom_dataset_to_arrays(data: Any, columns: ColumnNames, client_column: str = "client") -> DatasetArrays:
     """Convert the data that a custom dataset returned to NumPy arrays. `client_column` names the client IDs.
 
     Raises
@@ -81,7 +81,7 @@ def convert_dataset(data: Any, columns: ColumnNames, client_column: str = "clien
             f"`{name}` applies only to a DataFrame or Hugging Face dataset, but these data have no columns; remove "
             "the key"
         )
-    with tracking_total_loaded_size():
+    with tracking_dataset_memory_use():
         examples = _convert_dataset_to_arrays(data, columns)
     _reject_unknown_array_names(examples.arrays, client_column)
     if client_column in examples.arrays and _is_array_of_strings(
@@ -324,7 +324,9 @@ def _add_target_column(x: Any, y: Any) -> Any:
 def _convert_dataframe_examples(data: Any, columns: ColumnNames) -> DatasetArrays:
     data = data.rename(columns=str)  # The columns of a frame that was built from an array are named by numbers.
     columns = resolve_column_names(columns, list(data.columns), "a frame")
-    arrays, numbers, names = convert_dataframe(data, columns, "the frame", lambda row: f"row {row}", "dataset")
+    arrays, numbers, names = convert_dataframe_to_arrays(
+        data, columns, "the frame", lambda row: f"row {row}", "dataset"
+    )
     return DatasetArrays(arrays, numbers, has_client_ids=columns.client is not None, feature_names=names)
 
 

@@ -42,7 +42,7 @@ class ColumnNames:
     client: str | None = None
 
 
-def convert_dataframe(
+def convert_dataframe_to_arrays(
     frame: pd.DataFrame, columns: ColumnNames, source: str, describe_row: Callable[[int], str], key: str = "path"
 ) -> tuple[dict[str, Any], bool, tuple[str, ...]]:
     """Convert a pandas DataFrame to the arrays `x`, `y` and `client`. Text labels and client ids stay text.

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core import ScenarioError
-from fedsim.data.reading.dataframes import ColumnNames, convert_dataframe
+from fedsim.data.reading.dataframes import ColumnNames, convert_dataframe_to_arrays
 from fedsim.data.reading.table_file import is_parquet
 
 
@@ -30,4 +30,4 @@ def read_table_as_in_version_0_2(path: Path, columns: ColumnNames) -> tuple[dict
     wanted = (columns.label, columns.client, *(columns.features or ()))
     in_index = [name for name in frame.index.names if name is not None and name in wanted]
     frame = frame.reset_index(in_index) if in_index else frame
-    return convert_dataframe(frame, columns, str(path), lambda row: f"row {row}")[:2]
+    return convert_dataframe_to_arrays(frame, columns, str(path), lambda row: f"row {row}")[:2]

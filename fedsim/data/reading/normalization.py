@@ -11,7 +11,7 @@ import numpy.typing as npt
 from annotated_types import Gt, MinLen
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.data.partitioned import Features, Partitioned, standardize
+from fedsim.data.partitioned import Features, Partitioned, standardize_features
 
 Vector = npt.NDArray[np.float64]
 
@@ -72,7 +72,7 @@ def normalize_data(data: Partitioned, normalization: Normalization) -> Partition
     shift, scale = (values.astype(np.float32).reshape(shape) for values in (mean, std))
     test = data.test
     if test is not None:
-        test = Examples(standardize(test.x.astype(np.float32), shift, scale), test.y)
+        test = Examples(standardize_features(test.x.astype(np.float32), shift, scale), test.y)
         test.x.setflags(write=False)
     for array in (shift, scale):
         array.setflags(write=False)

@@ -12,13 +12,13 @@ _HEADING = re.compile(
 _SPEAKER_NAME = re.compile(r"(?:[A-Z][A-Za-z'&.-]*(?: [A-Za-z][A-Za-z'&.-]*){0,4}\.|[A-Z][A-Z'& -]+)")
 
 
-def collect_speeches(play: str) -> dict[str, str]:
+def collect_speeches_by_role(play: str) -> dict[str, str]:
     r"""Return the text of each role in a play: all its speeches, with the original line breaks.
 
     A speech starts at a paragraph whose first line is a name (up to five words and a period, or capitals). It ends at
     the next name or heading. Text in brackets and text before the first act is left out.
 
-    >>> collect_speeches("Ann, a queen.\n\nACT I.\n\nAnn.\nWho is\nthere?\n\n[Exit.]\n\nHo!\n\nBOB\nI.\n")
+    >>> collect_speeches_by_role("Ann, a queen.\n\nACT I.\n\nAnn.\nWho is\nthere?\n\n[Exit.]\n\nHo!\n\nBOB\nI.\n")
     {'ANN': 'Who is\nthere?\nHo!', 'BOB': 'I.'}
     """
     first_act = _FIRST_ACT.search(play)

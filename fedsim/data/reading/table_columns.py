@@ -19,11 +19,11 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.stored_input import is_loading_saved_scenario
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
 from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX
-from fedsim.data.reading.table_file import Column, TableFile
+from fedsim.data.reading.table_file import TableColumn, TableFile
 from fedsim.plugins.suggestions import did_you_mean
 from fedsim.tabular.cells import find_matching_columns
-from fedsim.tabular.header import normalize_text
-from fedsim.tabular.numbers import Mask, Vector, normalize_number
+from fedsim.tabular.header import strip_and_normalize_unicode
+from fedsim.tabular.numbers import Mask, Vector, normalize_number_text
 
 Ints = npt.NDArray[np.int64]
 MissingValuePolicy = Literal["error", "drop", "impute"]
@@ -120,7 +120,7 @@ def find_column(file: TableFile, name: str, key: str) -> int:
             or f"; it has {join_names_for_message([column[:40] for column in file.names])}"
         )
         if file.lines is not None and any(
-            normalize_number(column, "point") not in (None, "nan") for column in file.names
+            normalize_number_text(column, "point") not in (None, "nan") for column in file.names
         ):
             hint += "; if the file has no header, name its columns in `data.columns`"
         raise ColumnError(key, f"{file.path} has no column {name!r}{hint}")
@@ -170,11 +170,11 @@ class TableParser:
         num_main_rows = int(keep[: main.num_rows].sum())
         return ParsedTable(tuple(features), label, client, num_main_rows, dropped, tuple(self._warnings))
 
-    def _read_train_and_test_column(self, index: int) -> Column:
+    def _read_train_and_test_column(self, index: int) -> TableColumn:
         """Return the values of one table column: the rows of the training file, then those of the test file."""
         main, *others = self.files
         more = (file.column(find_column(file, main.names[index], "test_path")) for file in others)
-        return reduce(Column.concatenate, more, main.column(index))
+        return reduce(TableColumn.concatenate, more, main.column(index))
 
     def _describe_row_location(self, row: int) -> str:
         main = self.files[0]
@@ -242,7 +242,7 @@ class TableParser:
             self._warnings.append(("features", f"columns not used: {names}" + (f"; {advice}" if has_text else "")))
         return features, dropped
 
-    def _describe_text_in_numeric_column(self, column: Column) -> str | None:
+    def _describe_text_in_numeric_column(self, column: TableColumn) -> str | None:
         """Return an error message if a column that contains text was probably meant to be numeric, or else None."""
         cells, rows = column.cells(), np.flatnonzero(column.is_text)
         first = f"{_quote_cell_for_message(column, int(rows[0]))} in {self._describe_row_location(int(rows[0]))}"
@@ -255,7 +255,7 @@ class TableParser:
             return f"holds numbers, but also text, first {first}; correct or empty the cell"
         return None
 
-    def _parse_feature(self, column: Column, key: str) -> FeatureColumn:
+    def _parse_feature(self, column: TableColumn, key: str) -> FeatureColumn:
         if not column.is_text.any():
             return self._parse_numeric_feature(column, key)
         texts, codes = _find_distinct_cells(column.cells())
@@ -275,7 +275,7 @@ class TableParser:
         )
         return FeatureColumn(column.name, values.astype(np.float32), categories)
 
-    def _parse_numeric_feature(self, column: Column, key: str) -> FeatureColumn:
+    def _parse_numeric_feature(self, column: TableColumn, key: str) -> FeatureColumn:
         with np.errstate(over="ignore"):
             values = column.values.astype(np.float32)
         for row in np.flatnonzero(np.isinf(values)).tolist():
@@ -294,7 +294,7 @@ class TableParser:
     def _warn_about_row_id_feature(self, name: str) -> None:
         self._warnings.append(("features", f"the feature {name!r} looks like a row id; list `features` without it"))
 
-    def _parse_label(self, column: Column) -> LabelColumn:
+    def _parse_label(self, column: TableColumn) -> LabelColumn:
         texts, codes = _find_distinct_cells(column.cells())
         first_rows = np.unique(codes, return_index=True)[1]
         numbers, is_text = column.values[first_rows], column.is_text[first_rows]
@@ -302,13 +302,13 @@ class TableParser:
         has_decimals = np.array([bool(re.search(rf"[{mark}]|\d[eE]", text)) for text in texts])
         written, written_numbers = np.array(texts, object), numbers.copy()
         for old, new in self.rename_labels.items():
-            matches = (written == normalize_text(old)) | (
-                written_numbers == float(normalize_number(old, "point") or "nan")
+            matches = (written == strip_and_normalize_unicode(old)) | (
+                written_numbers == float(normalize_number_text(old, "point") or "nan")
             )
             if not matches.any():
                 self._warnings.append(("rename_labels", f"the label {old!r} does not occur"))
             for index in np.flatnonzero(matches):
-                texts[index], has_decimals[index] = normalize_text(str(new)), isinstance(new, float)
+                texts[index], has_decimals[index] = strip_and_normalize_unicode(str(new)), isinstance(new, float)
                 numbers[index] = np.nan if isinstance(new, str) else new
                 is_text[index] = isinstance(new, str) and bool(new)
         if not is_text.any() and not np.isnan(numbers).all():
@@ -332,7 +332,7 @@ class TableParser:
         self._warn_about_near_duplicate_categories("label", "labels", classes, "`data.rename_labels` merges them")
         return LabelColumn(column.name, values, classes)
 
-    def _parse_client_ids(self, column: Column) -> LabelColumn:
+    def _parse_client_ids(self, column: TableColumn) -> LabelColumn:
         """Parse the column of client ids. Integers are compared as numbers, and all other ids as text."""
         texts, codes = _find_distinct_cells(column.cells())
         numbers = column.values[np.unique(codes, return_index=True)[1]]
@@ -423,7 +423,7 @@ def _is_row_id_column(name: str, values: Vector) -> bool:
     return bool(values.max() - values.min() == len(values) - 1 and len(np.unique(values)) == len(values))
 
 
-def _quote_cell_for_message(column: Column, row: int) -> str:
+def _quote_cell_for_message(column: TableColumn, row: int) -> str:
     return repr(column.cells()[row].strip()[:40])
 
 
@@ -438,7 +438,9 @@ def _format_integer_client_id(text: str, number: float) -> str:
 def _find_distinct_cells(cells: Sequence[str]) -> tuple[list[str], Ints]:
     """Return the normalized text of each distinct cell in a column, and for each cell its index in that list."""
     index = {cell: position for position, cell in enumerate(dict.fromkeys(cells))}
-    return list(map(normalize_text, index)), np.fromiter(map(index.__getitem__, cells), np.int64, len(cells))
+    return list(map(strip_and_normalize_unicode, index)), np.fromiter(
+        map(index.__getitem__, cells), np.int64, len(cells)
+    )
 
 
 def _encode_categories(

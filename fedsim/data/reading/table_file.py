@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX, convert_decimals_to_floats, is_numeric_column
-from fedsim.tabular.cells import Dialect, TableCells, find_matching_columns, read_cells
+from fedsim.tabular.cells import TableCells, TableFormatOptions, find_matching_columns, read_cells
 from fedsim.tabular.errors import ReadError
-from fedsim.tabular.header import normalize_column_name, normalize_text
+from fedsim.tabular.header import normalize_column_name, strip_and_normalize_unicode
 from fedsim.tabular.numbers import DecimalMark, Mask, NumberParser, Vector
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ _BOOLEANS = {"false": 0.0, "true": 1.0}
 
 
 @dataclass(frozen=True)
-class Column:
+class TableColumn:
     """One column of a table file, both as numbers and as the original text.
 
     Attributes
@@ -40,10 +40,10 @@ class Column:
     cells: Callable[[], list[str]]
     decimal_mark: DecimalMark = "point"
 
-    def concatenate(self, other: Column) -> Column:
+    def concatenate(self, other: TableColumn) -> TableColumn:
         """Return a new table column that holds this column's rows, followed by the rows of the column `other`."""
         values, is_text = np.concatenate([self.values, other.values]), np.concatenate([self.is_text, other.is_text])
-        return Column(self.name, values, is_text, lambda: self.cells() + other.cells(), self.decimal_mark)
+        return TableColumn(self.name, values, is_text, lambda: self.cells() + other.cells(), self.decimal_mark)
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,7 @@ class TableFile:
     path: Path
     names: tuple[str, ...]
     num_rows: int
-    column: Callable[[int], Column]
+    column: Callable[[int], TableColumn]
     cells: Callable[[int], list[str]]
     lines: Any = None
     total_line: int | None = None
@@ -77,7 +77,12 @@ def is_parquet(path: Path) -> bool:
 
 
 def open_table(
-    path: Path, label: str, client: str | None, features: Sequence[str], dialect: Dialect, decimal: DecimalMark | None
+    path: Path,
+    label: str,
+    client: str | None,
+    features: Sequence[str],
+    dialect: TableFormatOptions,
+    decimal: DecimalMark | None,
 ) -> TableFile:
     """Open a table file in any supported format. The given column names help to find the header row.
 
@@ -99,7 +104,7 @@ def open_table(
     return TableFile(path, names, len(cells.lines), column, cells.get_column, cells.lines, cells.total_line)
 
 
-def _parse_text_column(cells: TableCells, parser: NumberParser, names: Sequence[str], index: int) -> Column:
+def _parse_text_column(cells: TableCells, parser: NumberParser, names: Sequence[str], index: int) -> TableColumn:
     numbers, written = parser.parse(index), partial(cells.get_column, index)
     values, is_text = numbers.values, numbers.is_text
     if is_text.any() and np.isnan(values).all():
@@ -107,7 +112,7 @@ def _parse_text_column(cells: TableCells, parser: NumberParser, names: Sequence[
         if {texts[row].strip().lower() for row in np.flatnonzero(is_text)} <= _BOOLEANS.keys():
             values = np.array([_BOOLEANS.get(text.strip().lower(), np.nan) for text in texts])
             is_text = np.zeros_like(is_text)
-    return Column(names[index], values, is_text, written, numbers.decimal_mark)
+    return TableColumn(names[index], values, is_text, written, numbers.decimal_mark)
 
 
 def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
@@ -122,15 +127,15 @@ def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
     in_index = [name for name in frame.index.names if isinstance(name, str) and normalize_column_name(name) in keys]
     in_index = [name for name in in_index if name not in frame.columns]
     frame = convert_decimals_to_floats((frame.reset_index(in_index) if in_index else frame).infer_objects())
-    names = tuple(map(normalize_text, frame.columns))
+    names = tuple(map(strip_and_normalize_unicode, frame.columns))
 
-    def column(index: int) -> Column:
+    def column(index: int) -> TableColumn:
         return _convert_parquet_column(names[index], frame.iloc[:, index])
 
     return TableFile(path, names, len(frame), column, lambda index: column(index).cells())
 
 
-def _convert_parquet_column(name: str, series: pd.Series[Any]) -> Column:
+def _convert_parquet_column(name: str, series: pd.Series[Any]) -> TableColumn:
     from pandas.api.types import infer_dtype
 
     if infer_dtype(series) == "boolean":  # Booleans with missing values arrive as objects.
@@ -141,5 +146,5 @@ def _convert_parquet_column(name: str, series: pd.Series[Any]) -> Column:
         return [str(value) if is_present else "" for value, is_present in zip(series.tolist(), present, strict=True)]
 
     if is_numeric_column(series):
-        return Column(name, series.to_numpy(np.float64, na_value=np.nan), np.zeros(len(series), bool), cells)
-    return Column(name, np.full(len(series), np.nan), present, cells)
+        return TableColumn(name, series.to_numpy(np.float64, na_value=np.nan), np.zeros(len(series), bool), cells)
+    return TableColumn(name, np.full(len(series), np.nan), present, cells)

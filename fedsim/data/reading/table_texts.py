@@ -14,7 +14,7 @@ from fedsim.data.reading.table_encoding import ColumnEncoding, EncodedTable
 
 
 @dataclass(frozen=True)
-class TextTable(EncodedTable):
+class UntokenizedTextData(EncodedTable):
     """A table of text examples that is partitioned among the clients but not yet tokenized.
 
     Until it is tokenized, each example has its row number as a placeholder for its features.
@@ -49,7 +49,7 @@ def attach_text_columns(
     label: str,
     client_ids: tuple[str, ...] | None,
     limit: int | None,
-) -> TextTable:
+) -> UntokenizedTextData:
     """Attach a table's raw text columns to its partitioned dataset, so that the texts can be tokenized later.
 
     Until then, each example's features are only a placeholder: its row number in the table.
@@ -59,6 +59,6 @@ def attach_text_columns(
         for key, column in columns.items()
     }
     encodings = tuple(ColumnEncoding(column.name, None, None) for column in columns.values())
-    return TextTable(
+    return UntokenizedTextData(
         **vars(numbered), label=label, encodings=encodings, client_ids=client_ids, texts=texts, max_length=limit
     )

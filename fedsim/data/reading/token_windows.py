@@ -15,7 +15,7 @@ Ints = npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True)
-class OverlappingWindows(Partitioned):
+class OverlappingTokenWindowData(Partitioned):
     """Client data for next-token prediction whose examples overlap, because the stride is shorter than the window.
 
     Attributes
@@ -27,7 +27,7 @@ class OverlappingWindows(Partitioned):
 
 
 @dataclass(frozen=True)
-class WindowSplitter:
+class TokenWindowSplitter:
     """Splits each client's token sequence into fixed-length examples (windows) for next-token prediction.
 
     Attributes
@@ -67,7 +67,7 @@ class WindowSplitter:
             build_partitioned_dataset(x, y, owners, len(train_windows), size, test=test),
             (self.window - 1) // self.stride,
         )
-        return OverlappingWindows(**vars(data), overlap=overlap) if overlap else data
+        return OverlappingTokenWindowData(**vars(data), overlap=overlap) if overlap else data
 
     def _split_client_tokens(self, part: Ints, number: int, source: str) -> tuple[Ints, Ints]:
         """Cut one client's token sequence into training and test examples for next-token prediction.

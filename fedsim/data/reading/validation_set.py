@@ -15,7 +15,7 @@ from fedsim.data.partitioned import (
     split_client_test_sets,
 )
 from fedsim.data.quadratic import QuadraticData
-from fedsim.data.reading.token_windows import OverlappingWindows
+from fedsim.data.reading.token_windows import OverlappingTokenWindowData
 
 MAX_GENERATED_BYTES = 2 << 30
 """The maximum size in bytes of generated data that is copied into memory to split off a validation set."""
@@ -23,7 +23,7 @@ _CLIENTS_PER_CHUNK = 256
 """The number of clients whose examples are gathered at a time."""
 
 
-def use_validation_set(data: ClientData, fraction: float, seed: int) -> Partitioned:
+def replace_test_set_with_validation_set(data: ClientData, fraction: float, seed: int) -> Partitioned:
     """Return the data with a validation set in place of its test set. No client trains on the validation set.
 
     Each client holds out a `fraction` of its examples, rounded down and chosen by the seed, and keeps at least one.
@@ -39,7 +39,7 @@ def use_validation_set(data: ClientData, fraction: float, seed: int) -> Partitio
     loaded = data if isinstance(data, Partitioned) else _load_into_memory(data)
     owners = np.repeat(np.arange(loaded.num_clients), loaded.num_examples)
     sizes = np.floor(loaded.num_examples * fraction + 1e-9)
-    overlap = loaded.overlap if isinstance(loaded, OverlappingWindows) else 0
+    overlap = loaded.overlap if isinstance(loaded, OverlappingTokenWindowData) else 0
     sizes[loaded.num_examples - sizes <= overlap] = 0  # Otherwise no training example would be left.
     if not sizes.any():
         raise ScenarioError(

@@ -24,7 +24,7 @@ def compute_checksum(path: Path, algorithm: str = "sha256") -> str:
         return file_digest(stream, algorithm).hexdigest()
 
 
-def extract(archive: Path, members: Mapping[str, str], into: Path) -> None:
+def extract_files(archive: Path, members: Mapping[str, str], into: Path) -> None:
     """Copy files out of a tar file, zip file or Debian package. `members` maps output names to paths in the archive.
 
     Raises

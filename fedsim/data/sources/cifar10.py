@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.data.sources.downloads import Download
+from fedsim.data.sources.downloads import DatasetFileDownload
 from fedsim.data.sources.source import Source
 
 TORONTO = ("https://www.cs.toronto.edu/~kriz/",)
@@ -17,7 +17,7 @@ SOURCE = Source(
     command=(),
     files={},
     downloads=(
-        Download(
+        DatasetFileDownload(
             "cifar-10-binary.tar.gz",
             TORONTO,
             "sha256:c4a38c50a1bc5f3a1c5537f2155ab9d68f9f25eb1ed8d9ddda3db29a59bca1dd",
@@ -25,7 +25,7 @@ SOURCE = Source(
         ),
     ),
     alternatives=(
-        Download(
+        DatasetFileDownload(
             "cifar-10-python.tar.gz",
             TORONTO,
             "md5:c58f30108f718f92721af3b95e74349a",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fedsim.data.sources.cifar10 import TORONTO
-from fedsim.data.sources.downloads import Download
+from fedsim.data.sources.downloads import DatasetFileDownload
 from fedsim.data.sources.source import Source
 
 SOURCE = Source(
@@ -15,7 +15,7 @@ SOURCE = Source(
     command=(),
     files={},
     downloads=(
-        Download(
+        DatasetFileDownload(
             "cifar-100-binary.tar.gz",
             TORONTO,
             "sha256:58a81ae192c23a4be8b1804d68e518ed807d710a4eb253b1f2a199162a40d8ec",
@@ -23,7 +23,7 @@ SOURCE = Source(
         ),
     ),
     alternatives=(
-        Download(
+        DatasetFileDownload(
             "cifar-100-python.tar.gz",
             TORONTO,
             "md5:eb9058c3a382ffc7106e4002c42a8d85",

@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from fedsim.core import ScenarioError
-from fedsim.data.sources.archives import compute_checksum, extract
+from fedsim.data.sources.archives import compute_checksum, extract_files
 
 _TIMEOUT_S = 30
 
 
 @dataclass(frozen=True)
-class Download:
+class DatasetFileDownload:
     """One file to download from a dataset's publisher, with its mirrors and its checksum.
 
     Attributes
@@ -35,7 +35,7 @@ class Download:
     gunzip: bool = False
 
     @property
-    def unpacked_names(self) -> tuple[str, ...]:
+    def unpacked_file_names(self) -> tuple[str, ...]:
         """The names of the files that result from unpacking this download."""
         return tuple(self.members) or (self.name.removesuffix(".gz") if self.gunzip else self.name,)
 
@@ -68,11 +68,11 @@ class Download:
     def unpack(self, file: Path, into: Path) -> None:
         """Unpack or copy a downloaded file, whose checksum has been verified, into the folder `into`."""
         if self.members:
-            extract(file, self.members, into)
+            extract_files(file, self.members, into)
             return
         with (
             gzip.open(file) if self.gunzip else open(file, "rb") as stream,
-            open(into / self.unpacked_names[0], "wb") as out,
+            open(into / self.unpacked_file_names[0], "wb") as out,
         ):
             shutil.copyfileobj(stream, out)
 

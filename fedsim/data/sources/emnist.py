@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.data.sources.downloads import Download
+from fedsim.data.sources.downloads import DatasetFileDownload
 from fedsim.data.sources.source import Source
 
 _FILES = [
@@ -21,7 +21,7 @@ SOURCE = Source(
     command=(),
     files={},
     downloads=(
-        Download(
+        DatasetFileDownload(
             "gzip.zip",
             ("https://biometrics.nist.gov/cs_links/EMNIST/",),
             "sha256:fb9bb67e33772a9cc0b895e4ecf36d2cf35be8b709693c3564cea2a019fcda8e",

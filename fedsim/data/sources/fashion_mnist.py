@@ -5,7 +5,7 @@ Debian compresses the files again, so their checksums differ from the official o
 
 from __future__ import annotations
 
-from fedsim.data.sources.downloads import Download
+from fedsim.data.sources.downloads import DatasetFileDownload
 from fedsim.data.sources.source import Source
 
 _PACKAGE_FOLDER = "usr/share/datasets/fashion-mnist"
@@ -45,5 +45,5 @@ SOURCE = Source(
             "8d3605d196f4be44669e46906da9733c8131fef761fdbfec72c424d5222f1a05",
         ),
     },
-    downloads=[Download(name, _MIRRORS, f"sha256:{sha256}") for name, sha256 in _OFFICIAL_CHECKSUMS.items()],
+    downloads=[DatasetFileDownload(name, _MIRRORS, f"sha256:{sha256}") for name, sha256 in _OFFICIAL_CHECKSUMS.items()],
 )

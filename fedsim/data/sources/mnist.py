@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.data.sources.downloads import Download
+from fedsim.data.sources.downloads import DatasetFileDownload
 from fedsim.data.sources.source import Source
 
 _MIRRORS = ("https://storage.googleapis.com/cvdf-datasets/mnist/", "https://ossci-datasets.s3.amazonaws.com/mnist/")
@@ -39,6 +39,7 @@ SOURCE = Source(
         ),
     },
     downloads=[
-        Download(name, _MIRRORS, f"sha256:{sha256}", gunzip=True) for name, sha256 in _OFFICIAL_CHECKSUMS.items()
+        DatasetFileDownload(name, _MIRRORS, f"sha256:{sha256}", gunzip=True)
+        for name, sha256 in _OFFICIAL_CHECKSUMS.items()
     ],
 )

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fedsim.core import ScenarioError
-from fedsim.data.sources.archives import compute_checksum, extract
-from fedsim.data.sources.downloads import Download
+from fedsim.data.sources.archives import compute_checksum, extract_files
+from fedsim.data.sources.downloads import DatasetFileDownload
 from fedsim.data.sources.packages import run_package_manager
 from fedsim.system.process_resources import lock_file
 
@@ -58,8 +58,8 @@ class Source:
     megabytes: float
     command: Sequence[str]
     files: Mapping[str, tuple[str, str]]
-    downloads: Sequence[Download] = ()
-    alternatives: Sequence[Download] = ()
+    downloads: Sequence[DatasetFileDownload] = ()
+    alternatives: Sequence[DatasetFileDownload] = ()
     sdist_sha256: str = ""
 
     @property
@@ -71,7 +71,7 @@ class Source:
     def is_downloaded(self) -> bool:
         """Whether all of the dataset's files are in the download cache. Their checksums are not verified."""
         official = (
-            [name for download in file_set for name in download.unpacked_names]
+            [name for download in file_set for name in download.unpacked_file_names]
             for file_set in self._list_alternative_downloads()
         )
         return any(
@@ -142,7 +142,7 @@ class Source:
             )
         return chosen if self.downloads else "packages"
 
-    def _list_alternative_downloads(self) -> list[Sequence[Download]]:
+    def _list_alternative_downloads(self) -> list[Sequence[DatasetFileDownload]]:
         """Return the ways to download the dataset from its publisher. Each is a complete list of files."""
         return [file_set for file_set in (self.downloads, *([download] for download in self.alternatives)) if file_set]
 
@@ -208,7 +208,7 @@ class Source:
     def _unpack_package(self, archive: Path, into: Path) -> None:
         shutil.rmtree(into)
         into.mkdir()
-        extract(archive, {name: member_path for name, (member_path, _) in self.files.items()}, into)
+        extract_files(archive, {name: member_path for name, (member_path, _) in self.files.items()}, into)
         for name, sha256 in self._get_package_checksums().items():
             if compute_checksum(into / name) != sha256:
                 raise ScenarioError(f"{name} of {archive.name} has the wrong checksum; download the archive again")
@@ -256,11 +256,11 @@ def get_cache_folder() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "fedsim"
 
 
-def _unpack_publisher_files(downloads: Sequence[Download], files: Sequence[Path], into: Path) -> None:
+def _unpack_publisher_files(downloads: Sequence[DatasetFileDownload], files: Sequence[Path], into: Path) -> None:
     """Unpack verified downloads, and record the checksums of the unpacked files so that they can be checked later."""
     for download, file in zip(downloads, files, strict=True):
         download.unpack(file, into)
-    checksums = {name: compute_checksum(into / name) for download in downloads for name in download.unpacked_names}
+    checksums = {name: compute_checksum(into / name) for download in downloads for name in download.unpacked_file_names}
     (into / MANIFEST).write_text(json.dumps(checksums, indent=1))
 
 

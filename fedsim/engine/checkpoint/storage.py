@@ -39,8 +39,8 @@ from fedsim.core.state_serialization import (
     save_arrays,
 )
 from fedsim.plugins.errors import PluginError
-from fedsim.system.files import check_path, create_folder_atomically
-from fedsim.system.remote_folder import CheckpointURL, Digests, hash_files
+from fedsim.system.files import check_path_is_valid, create_folder_atomically
+from fedsim.system.remote_folder import Digests, RemoteCheckpointFolder, hash_files
 
 
 def _upgrade_manifest_from_format_1(manifest: dict[str, Any]) -> dict[str, Any]:
@@ -82,7 +82,7 @@ class Manifest:
 class VerifiedCheckpoint:
     """A checkpoint whose files are complete and match the hashes in its manifest."""
 
-    location: Path | CheckpointURL
+    location: Path | RemoteCheckpointFolder
     manifest: Manifest
     arrays: Mapping[str, npt.NDArray[Any]] | None = None
 
@@ -93,7 +93,7 @@ class VerifiedCheckpoint:
 
     def read_arrays(self) -> Mapping[str, npt.NDArray[Any]]:
         """Return the saved server state as arrays by name, from the checkpoint's file state.npz."""
-        if isinstance(self.location, CheckpointURL):
+        if isinstance(self.location, RemoteCheckpointFolder):
             assert self.arrays is not None, "`verify_checkpoint` reads the arrays of a remote checkpoint"
             return self.arrays
         with np.load(self.location / STATE_FILE, allow_pickle=False) as arrays:
@@ -153,9 +153,9 @@ def format_checkpoint_folder_name(round: int) -> str:
 
 
 def write_checkpoint(
-    base: Path | CheckpointURL,
+    base: Path | RemoteCheckpointFolder,
     state: Any,
-    write_nodes: Callable[[Path | CheckpointURL], Digests],
+    write_nodes: Callable[[Path | RemoteCheckpointFolder], Digests],
     *,
     run: str,
     round: int,
@@ -181,7 +181,7 @@ def write_checkpoint(
     DiskError : the checkpoint cannot be written. Earlier checkpoints are not affected.
     """
     manifest = Manifest(FORMAT_VERSION, run, round, scenario_hash, versions, {}, latest_results)
-    if isinstance(base, CheckpointURL):
+    if isinstance(base, RemoteCheckpointFolder):
         _write_remote_checkpoint(base, state, write_nodes, manifest, keep, on_step)
         return
     final = base / format_checkpoint_folder_name(round)
@@ -221,9 +221,9 @@ def _convert_run_state_to_arrays(state: Any) -> Mapping[str, npt.NDArray[Any]]:
 
 
 def _write_remote_checkpoint(
-    base: CheckpointURL,
+    base: RemoteCheckpointFolder,
     state: Any,
-    write_nodes: Callable[[Path | CheckpointURL], Digests],
+    write_nodes: Callable[[Path | RemoteCheckpointFolder], Digests],
     manifest: Manifest,
     keep: int,
     on_step: Callable[[str], None],
@@ -252,7 +252,9 @@ def _write_remote_checkpoint(
             (base / name).remove(MANIFEST_FILE)
 
 
-def verify_checkpoint(location: Path | CheckpointURL, run: str | None, scenario_hash: str) -> VerifiedCheckpoint:
+def verify_checkpoint(
+    location: Path | RemoteCheckpointFolder, run: str | None, scenario_hash: str
+) -> VerifiedCheckpoint:
     """Verify a checkpoint's manifest and the hash of every file, and return the checkpoint.
 
     Raises
@@ -260,7 +262,7 @@ def verify_checkpoint(location: Path | CheckpointURL, run: str | None, scenario_
     NoCheckpointError : the checkpoint is incomplete, was altered, or belongs to another run.
     NewerFormatError : a newer fedsim wrote it.
     """
-    if isinstance(location, CheckpointURL):
+    if isinstance(location, RemoteCheckpointFolder):
         with TemporaryDirectory(prefix="fedsim-") as name:
             # Keep the folder's name, because it is compared with the round in the manifest.
             path = Path(name) / str(location).rpartition("/")[2]
@@ -306,7 +308,7 @@ def verify_checkpoint(location: Path | CheckpointURL, run: str | None, scenario_
 
 
 def find_newest_checkpoint(
-    base: Path | CheckpointURL,
+    base: Path | RemoteCheckpointFolder,
     run: str | None,
     scenario_hash: str,
     warn: Callable[[str], None],
@@ -344,7 +346,7 @@ def check_checkpoint_folder(base: Path) -> Path:
     ScenarioError : the operating system rejects the name.
     """
     try:
-        os.stat(check_path(base, "checkpoint.path"))
+        os.stat(check_path_is_valid(base, "checkpoint.path"))
     except FileNotFoundError:
         return base
     except OSError as error:
@@ -352,9 +354,9 @@ def check_checkpoint_folder(base: Path) -> Path:
     return base
 
 
-def list_checkpoints(base: Path | CheckpointURL) -> list[Path | CheckpointURL]:
+def list_checkpoints(base: Path | RemoteCheckpointFolder) -> list[Path | RemoteCheckpointFolder]:
     """Return the locations of all checkpoints in ascending order of rounds, without verifying them."""
-    if isinstance(base, CheckpointURL):
+    if isinstance(base, RemoteCheckpointFolder):
         return [
             base / name
             for name in base.list_entry_names()

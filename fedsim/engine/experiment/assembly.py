@@ -39,7 +39,7 @@ from fedsim.participation.resampling import is_independent_bernoulli, make_cohor
 from fedsim.participation.simulator import count_local_steps
 from fedsim.scenario import Scenario, add_source_locations, hash_input_files
 from fedsim.scenario.checks.probe import explain_unsupported_probe
-from fedsim.scenario.plugins import explain_plugin_or_memory_error, reject_edited_plugins
+from fedsim.scenario.plugins import explain_plugin_or_out_of_memory_error, reject_edited_plugins
 from fedsim.strategies.gossip import Gossip
 from fedsim.task import Loss, choose_default_loss
 
@@ -109,7 +109,7 @@ def build_experiment(
     except FedsimError:
         raise
     except Exception as error:
-        raise explain_plugin_or_memory_error(scenario, error) from None
+        raise explain_plugin_or_out_of_memory_error(scenario, error) from None
 
 
 def convert_data_for_model(scenario: Scenario, data: ClientData) -> ClientData:
@@ -117,9 +117,11 @@ def convert_data_for_model(scenario: Scenario, data: ClientData) -> ClientData:
     if not isinstance(data, Partitioned):
         return data
     if isinstance(scenario.model, HuggingFace):
-        from fedsim.engine.experiment.pretrained_data import prepare_data  # It imports transformers.
+        from fedsim.engine.experiment.pretrained_data import (
+            prepare_data_for_huggingface_model,  # It imports transformers.
+        )
 
-        data = prepare_data(scenario.model, data)
+        data = prepare_data_for_huggingface_model(scenario.model, data)
     if data.input_fields is not None and not isinstance(scenario.model, CustomModel):
         raise ScenarioError(
             f"model.name: {scenario.model.name} takes one array, but the inputs are a dict "
@@ -246,7 +248,7 @@ def _build_experiment_components(
         _ = experiment.evaluator  # This rejects a faulty model or loss before round 1.
     size = experiment.trainer.layout.size  # This rejects a model that does not fit the data before round 1.
     if experiment.uplink_compression_settings is not None:
-        changes = uplink.needs_client_state_delta_upload(strategy.rule, population)
+        changes = uplink.do_clients_upload_state_changes(strategy.rule, population)
         uplink.check_codec(
             experiment.uplink_compression_settings.codec,
             uplink.compute_update_length(scenario, size),
@@ -264,7 +266,7 @@ def _build_experiment_components(
 
 def _check_lora_adapters(adapters: AdapterLayout, scenario: Scenario) -> None:
     """Raise ScenarioError if the LoRA method conflicts with the private parameters or with the compression method."""
-    if adapters.lora.updates_base_weights and len(adapters.layer_names) < len(adapters.corrected_base_weight_shapes):
+    if adapters.lora.updates_base_weights and len(adapters.layer_names) < len(adapters.fedex_corrected_weight_shapes):
         raise ScenarioError(
             f"model.lora.method: {adapters.lora.method} needs all LoRA factors on the server, but some are private "
             "to the clients; remove the LoRA factors from the private parameters, or use `method: fedit`"

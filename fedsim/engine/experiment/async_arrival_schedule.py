@@ -9,11 +9,11 @@ import numpy as np
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.config.input_files import resolve_path
-from fedsim.participation.buffered.arrival_schedule import ArrivalSchedule
+from fedsim.participation.buffered.arrival_schedule import UpdateArrivalSchedule
 from fedsim.participation.buffered.arrival_schedule_file import read_arrival_schedule
 from fedsim.participation.buffered.config import BufferedServer
 from fedsim.participation.buffered.recorded_schedule import build_schedule_from_arrival_list
-from fedsim.participation.buffered.simulated_schedule import SimulatedSchedule
+from fedsim.participation.buffered.simulated_schedule import SimulatedAsyncSchedule
 from fedsim.participation.faults import Faults
 from fedsim.participation.simulator import ParticipationSimulator
 
@@ -23,7 +23,7 @@ MAX_CHECKED_ARRIVALS = 20_000
 
 def build_arrival_schedule(
     server: BufferedServer, environment: ParticipationSimulator, info: EnvironmentInfo, faults: Faults | None
-) -> ArrivalSchedule:
+) -> UpdateArrivalSchedule:
     """Return the schedule on which client updates arrive at an asynchronous server.
 
     The schedule is read from `server.file`, taken from `server.arrivals`, or simulated. `environment` supplies the
@@ -46,15 +46,15 @@ def build_arrival_schedule(
     )
     if server.arrivals is not None:
         return build_schedule_from_arrival_list(server.arrivals, durations).drop_stale_updates(server.max_staleness)
-    return SimulatedSchedule(server, environment.process, environment.clock, durations, faults)
+    return SimulatedAsyncSchedule(server, environment.process, environment.clock, durations, faults)
 
 
-def check_arrival_schedule(schedule: ArrivalSchedule, rounds: int) -> None:
+def check_arrival_schedule(schedule: UpdateArrivalSchedule, rounds: int) -> None:
     """Raise ScenarioError if too few client updates will arrive for an asynchronous server to make `rounds` steps.
 
     The server makes one step each time its buffer of updates is full.
     """
-    if isinstance(schedule, SimulatedSchedule):
+    if isinstance(schedule, SimulatedAsyncSchedule):
         probabilities = schedule.process.probabilities
         if probabilities is not None and not probabilities.any():
             raise ScenarioError("server.buffer: the buffer can never fill, because no client is ever available")

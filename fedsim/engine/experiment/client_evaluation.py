@@ -23,7 +23,7 @@ from fedsim.core import ClientData, Population, ScenarioError
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.parameter_roles import ParameterRoles
 from fedsim.core.rng import Mask
-from fedsim.metrics.client_scores import ClientScores, average_by_rounds_absent
+from fedsim.metrics.client_scores import ClientScores, average_scores_by_rounds_absent
 from fedsim.metrics.metric import CLIENT_STATISTICS, GROUPS_BY_MODEL_KIND
 from fedsim.participation.held_out_clients import draw_held_out_clients
 from fedsim.scenario import Scenario
@@ -127,7 +127,7 @@ class ClientEvaluation:
                 if len(group_scores := values[groups[key] & ~np.isnan(values)]):
                     metrics[f"{prefix}_{key}"] = float(group_scores.mean())
             for lengths, mean in (
-                average_by_rounds_absent(counted, scores.rounds_absent).items() if kind != "client" else ()
+                average_scores_by_rounds_absent(counted, scores.rounds_absent).items() if kind != "client" else ()
             ):
                 tag = f"{lengths[0]}-{lengths[-1]}" if len(lengths) > 1 else str(lengths[0])
                 metrics[f"{prefix}_absent.{tag}"] = mean
@@ -244,7 +244,7 @@ def create_client_evaluation(
     if segments.private_names:
         description["global_model"] = "incomplete"
     buffers = segments.shared.buffers
-    has_personal_state = (buffers.local and buffers.writable_size > 0) or scenario.client.work.personalizes
+    has_personal_state = (buffers.local and buffers.num_writable_elements > 0) or scenario.client.work.personalizes
     has_own_models = scenario.personalization is not None or has_personal_state
     description |= {"personal_models": True} if has_own_models else {}
     return ClientEvaluation(clients, probabilities, description, held_out, has_own_models, scenario.evaluate.last_seen)

@@ -35,7 +35,7 @@ from fedsim.core import (
     TargetSpec,
     Task,
 )
-from fedsim.core.clusters import ClusterRule
+from fedsim.core.clusters import ClusteredStrategy
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.contracts import WEIGHT, RuleState
 from fedsim.core.flower_project import read_flower_project
@@ -48,8 +48,8 @@ from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_
 from fedsim.metrics import Fact
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.factors import AdapterLayout
-from fedsim.participation.buffered.arrival_schedule import ArrivalSchedule
-from fedsim.participation.buffered.simulator import BufferedParticipationSimulator
+from fedsim.participation.buffered.arrival_schedule import UpdateArrivalSchedule
+from fedsim.participation.buffered.simulator import AsyncParticipationSimulator
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.simulator import ParticipationSimulator, count_local_steps
 from fedsim.scenario import Scenario
@@ -57,7 +57,7 @@ from fedsim.scenario.sections import get_requested_device, requires_deterministi
 from fedsim.server import privacy
 from fedsim.server.base import ServerStrategy
 from fedsim.server.buffered import BufferedStrategy
-from fedsim.server.client_clusters import ClusterStrategy
+from fedsim.server.client_clusters import ClusteredFLStrategy
 from fedsim.server.flower_builtin import FlowerBuiltinStrategy
 from fedsim.server.gossip import GossipStrategy
 from fedsim.server.probe import BiasVarianceProbe
@@ -118,7 +118,7 @@ class Experiment:
         state = None if rule is None else rule.start(np.zeros(0, np.float32), self.population)
         return state, (rule or strategy).build_diagnostics(state, Cohort(0, np.zeros(0, np.int64)))
 
-    def list_features_and_metric_names(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
+    def list_used_features_and_metrics(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
         """Return the information that is needed to list a run's metrics before the run trains.
 
         Returns
@@ -139,7 +139,7 @@ class Experiment:
             "estimates": WEIGHT in diagnostics.vectors and self.population.probabilities is not None,
             "clock": self.clock is not None,
             "buffered": scenario.buffered_server is not None,
-            "clusters": isinstance(scenario.strategy, ClusterRule),
+            "clusters": isinstance(scenario.strategy, ClusteredStrategy),
             "lora": self.lora_adapters is not None and bool(self.lora_adapters.layer_names),
             "probe": scenario.probe is not None,
             "privacy": getattr(scenario.strategy, "dp_delta", None) is not None,
@@ -213,7 +213,7 @@ class Experiment:
         They cover the client's personal parameters and, if it is kept, the model that the client trained last.
         """
         return self.trainer.personal_state_size + (
-            self.trainer.layout.total_size if self.scenario.evaluate.last_seen else 0
+            self.trainer.layout.num_param_and_buffer_elements if self.scenario.evaluate.last_seen else 0
         )
 
     @property
@@ -224,12 +224,12 @@ class Experiment:
             self.client_stored_vector_names
             or self.personal_state_size
             or self.trainer.resumes_data_order_across_rounds
-            or self.custom_training is not None
+            or self.custom_local_training is not None
         )
         has_state = (
             has_state or self.scenario.buffered_server is not None
         )  # Hosts keep the updates that they have trained ahead.
-        return bool(has_state) or (buffers.local and buffers.writable_size > 0)
+        return bool(has_state) or (buffers.local and buffers.num_writable_elements > 0)
 
     @property
     def can_train_on_any_host(self) -> bool:
@@ -287,17 +287,17 @@ class Experiment:
         # A Flower app may choose its device when it is imported, and serial hosts share this process's imports.
         with gpu.hide_gpus_if_device_is_cpu(self.device):
             settings = scenario.model, scenario.client, self.data, scenario.seed
-            return create_trainer(*settings, "cpu", loss, self.custom_training, scenario.personalization)
+            return create_trainer(*settings, "cpu", loss, self.custom_local_training, scenario.personalization)
 
     @cached_property
-    def custom_training(self) -> CustomTrainingFactory | None:
+    def custom_local_training(self) -> CustomTrainingFactory | None:
         """The user's own local training code (a class or a Flower app), or None for the built-in training."""
         scenario, client = self.scenario, self.scenario.client
         if client.app is not None:
-            from fedsim.backends.flower.app_training import ClientAppTraining
+            from fedsim.backends.flower.app_training import ClientAppTrainingSettings
 
             project = read_flower_project(resolve_path(client.app, scenario.folder).absolute())
-            return ClientAppTraining.from_scenario(project, client.run_config, client.train_config)
+            return ClientAppTrainingSettings.from_scenario(project, client.run_config, client.train_config)
         if isinstance(client.work, BuiltInTraining):
             return None
         codec = scenario.uplink if client.work.sends_scalars else None
@@ -330,12 +330,10 @@ class Experiment:
         if server is None:
             return environment
         shared = environment.process, environment.clock, environment.local_steps, environment.model_bytes
-        return BufferedParticipationSimulator(
-            *shared, schedule=self.arrival_schedule, max_staleness=server.max_staleness
-        )
+        return AsyncParticipationSimulator(*shared, schedule=self.arrival_schedule, max_staleness=server.max_staleness)
 
     @cached_property
-    def arrival_schedule(self) -> ArrivalSchedule:
+    def arrival_schedule(self) -> UpdateArrivalSchedule:
         """The schedule on which client updates arrive at the asynchronous (buffered) server."""
         assert self.scenario.buffered_server is not None, "only a buffered server has a schedule of arrivals"
         environment = self._create_participation_simulator()
@@ -380,9 +378,9 @@ class Experiment:
             adapters=self.lora_adapters,
             trains_offline=scenario.personal is not None and scenario.personal.trains_offline,
         )
-        if isinstance(config, ClusterRule):
+        if isinstance(config, ClusteredStrategy):
             sketch = RandomProjection(scenario.seed, trainer.layout.size)
-            return ClusterStrategy(
+            return ClusteredFLStrategy(
                 config,
                 population,
                 participation,
@@ -391,7 +389,7 @@ class Experiment:
                 create_initial_model=trainer.create_initial_model,
                 projection=sketch,
             )
-        if isinstance(environment, BufferedParticipationSimulator):
+        if isinstance(environment, AsyncParticipationSimulator):
             return BufferedStrategy(
                 self.rule, population, participation, cursor=environment.cursor, **create_strategy.keywords
             )
@@ -453,7 +451,7 @@ class Experiment:
             memory_names=self.client_stored_vector_names,
             client_hooks=self.client_hooks,
             gossip=self.gossip_settings,
-            custom_training=self.custom_training,
+            custom_training=self.custom_local_training,
             task=self.task,
             evaluation_batch=None if self.task is None else self.evaluator.batch_size,
             uplink=self.uplink_compression_settings,

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 import numpy as np
 
 from fedsim.core import ClientDots, Cohort, Dot, Population, Rule
-from fedsim.core.coefficients import compute_coefficients
-from fedsim.core.sums import Vector, create_zero_sums
+from fedsim.core.coefficients import compute_client_update_coefficients
+from fedsim.core.sums import Vector, create_sums_for_empty_round
 from fedsim.strategies.lr_rescaling import Rates, compute_rescaling_factors
 
 
@@ -39,7 +39,7 @@ def predict_effective_weights(
         requests = rule.ask(state, cohort)
         if any(isinstance(request, Dot | ClientDots) for request in requests.values()):
             return None
-        coefficients = compute_coefficients(rule, state, cohort, population.weights)
+        coefficients = compute_client_update_coefficients(rule, state, cohort, population.weights)
         coefficients = (
             coefficients
             if rates is None
@@ -51,5 +51,5 @@ def predict_effective_weights(
             )  # A client that was never seen has no stored update.
         np.add.at(total, cohort.clients, coefficients.fresh)
         last_seen[cohort.clients] = cohort.round
-        state, _ = rule.step(state, cohort, create_zero_sums(requests, 0))
+        state, _ = rule.step(state, cohort, create_sums_for_empty_round(requests, 0))
     return total / total.sum() if total.sum() > 0 else total

@@ -16,7 +16,7 @@ TRAINING_TO_FORWARD_RATIO = 3
 """Training on an example costs about as much as this many forward passes."""
 
 
-class HostEvaluation:
+class EvaluationOnWorkers:
     """Decides whether the workers (hosts) or the main process evaluate the model, and splits the work among the hosts.
 
     On CPUs the choice affects only the speed, because the hosts compute the same batches as the main process would.

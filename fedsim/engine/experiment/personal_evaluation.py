@@ -35,7 +35,9 @@ class PersonalEvaluation:
         if per_client is None:
             return None
         may_warn = (
-            self.experiment.custom_training is not None and not per_client.has_personal_models and not self._warned
+            self.experiment.custom_local_training is not None
+            and not per_client.has_personal_models
+            and not self._warned
         )
         if not (per_client.has_personal_models or per_client.evaluates_last_trained or may_warn):
             return None

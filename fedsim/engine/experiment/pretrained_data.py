@@ -14,7 +14,7 @@ from fedsim.core.input_fields import IGNORE_INDEX
 from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyArray, LazyData
 from fedsim.data.reading.dict_inputs import pack_and_pad_inputs
-from fedsim.data.reading.table_texts import TextTable
+from fedsim.data.reading.table_texts import UntokenizedTextData
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.pretrained.loading import find_pad_id, load_config
 from fedsim.models.pretrained.tokenizing import TextEncoder
@@ -25,7 +25,7 @@ _CHECKED_ROWS = 64
 """The number of examples whose values are checked before training, for images and for lazily loaded data."""
 
 
-def prepare_data(model: HuggingFace, data: Partitioned) -> Partitioned:
+def prepare_data_for_huggingface_model(model: HuggingFace, data: Partitioned) -> Partitioned:
     """Convert a dataset to the inputs of a Hugging Face model: token ids, or images with values from 0 to 1.
 
     Raises
@@ -37,14 +37,14 @@ def prepare_data(model: HuggingFace, data: Partitioned) -> Partitioned:
         return (
             data if data.input_fields is not None else _prepare_image_dataset(data, getattr(config, "num_channels", 3))
         )
-    if isinstance(data, TextTable):
+    if isinstance(data, UntokenizedTextData):
         data = _tokenize_text_dataset(model, data, find_pad_id(config))
     text_config = config.get_text_config()
     _check_token_ids(model, data, text_config.vocab_size, getattr(text_config, "max_position_embeddings", -1))
     return _prepare_next_token_targets(data, text_config.vocab_size) if model.head == "causal_lm" else data
 
 
-def _tokenize_text_dataset(model: HuggingFace, data: TextTable, pad_id: int) -> Partitioned:
+def _tokenize_text_dataset(model: HuggingFace, data: UntokenizedTextData, pad_id: int) -> Partitioned:
     encoder = TextEncoder(model, data.max_length)
     if "text" not in data.texts:
         tokens = encoder.encode_prompt_response_pairs(data.texts["prompt"], data.texts["response"])

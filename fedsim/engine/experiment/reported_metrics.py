@@ -14,7 +14,7 @@ def explain_missing_metric(experiment: Experiment, name: str) -> str | None:
 
     Return None if the run reports the metric, or if that depends on the user's own client code.
     """
-    metric, (facts, additional) = get_metric_definition(name), experiment.list_features_and_metric_names()
+    metric, (facts, additional) = get_metric_definition(name), experiment.list_used_features_and_metrics()
     assert metric is not None, f"{name}: is not a metric"
     tag = name.partition(".")[2]
     if metric.tagged != bool(tag):

@@ -54,7 +54,7 @@ def check_codec(codec: Codec, size: int, *, sends_differences: bool = False) -> 
         raise ScenarioError(f"uplink.codec: {text}")
 
 
-def needs_client_state_delta_upload(rule: Rule, population: Population) -> bool:
+def do_clients_upload_state_changes(rule: Rule, population: Population) -> bool:
     """Return whether clients upload the change in a vector that they keep between rounds.
 
     For example, SCAFFOLD's clients upload the change in their control variates.

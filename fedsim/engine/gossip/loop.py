@@ -62,12 +62,14 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
     def step(self, round: int, replies: CollectedReplies) -> CompletedRound[GossipRoundResult]:
         """Finish a gossip round: each client that has trained averages its model with the models of its neighbors."""
         strategy, train_seconds = self.strategy, replies.host_seconds
-        failures = self.call_timed("step_s", strategy.receive_train_replies, round, replies.replies)
+        failures = self.call_and_record_duration("step_s", strategy.receive_train_replies, round, replies.replies)
         self.check_client_failures(round, failures)
-        messages = self.call_timed("step_s", lambda: list(strategy.configure_neighbor_averaging(round, self.grid)))
-        sent = self.call_timed("send_s", self.grid.send_training_tasks, messages)
-        merged = self.call_timed("collect_s", self.grid.collect, sent)
-        outcome = self.call_timed("step_s", strategy.step, round, merged.replies)
+        messages = self.call_and_record_duration(
+            "step_s", lambda: list(strategy.configure_neighbor_averaging(round, self.grid))
+        )
+        sent = self.call_and_record_duration("send_s", self.grid.send_training_tasks, messages)
+        merged = self.call_and_record_duration("collect_s", self.grid.collect, sent)
+        outcome = self.call_and_record_duration("step_s", strategy.step, round, merged.replies)
         merge_seconds = merged.host_seconds
         host_seconds = {
             host: train_seconds.get(host, 0.0) + merge_seconds.get(host, 0.0)
@@ -75,7 +77,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         }
         return CompletedRound(self.environment.compute_round_attendance(round), outcome, host_seconds)
 
-    def advance_state(self, round: int, completed: CompletedRound[GossipRoundResult]) -> dict[str, float]:
+    def update_state_after_round(self, round: int, completed: CompletedRound[GossipRoundResult]) -> dict[str, float]:
         """Update the state of the gossip run after a round, and return the round's metrics."""
         assert self.strategy.state is not None
         before, outcome, arrivals = self.progress, completed.outcome, completed.attendance.arrivals
@@ -125,7 +127,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         as one array, from which `params_sha256` is computed.
         """
         count, layout = self.experiment.population.num_clients, self.experiment.trainer.layout
-        nodes = np.empty((count, layout.total_size), np.float32)  # (N, d + b)
+        nodes = np.empty((count, layout.num_param_and_buffer_elements), np.float32)  # (N, d + b)
         arguments = dict.fromkeys(range(self.grid.num_nodes), (self.progress.round,))
         for clients, models in self.grid.call_nodes("export_models", arguments).values():
             nodes[clients] = models

@@ -48,7 +48,7 @@ class Callbacks:
         if self.functions and round > self.last_reported_round:
             self.pending_metrics[round] = {name: float(value) for name, value in metrics.items()}
 
-    def store_evaluation(self, round: int, metrics: Mapping[str, float]) -> None:
+    def store_latest_evaluation_metrics(self, round: int, metrics: Mapping[str, float]) -> None:
         """Keep the metrics of the latest model evaluation, to pass them to the user's callback functions.
 
         The evaluation of the initial model is passed to them as round 0.
@@ -57,7 +57,7 @@ class Callbacks:
         if round == 0:
             self.enqueue_metrics(round, {})
 
-    def dispatch_deferring_errors(self) -> None:
+    def call_callbacks_and_defer_errors(self) -> None:
         """Call the user's callback functions with the queued round metrics, and postpone any error.
 
         If a callback fails, its error is stored, and the next call of `dispatch` raises it.

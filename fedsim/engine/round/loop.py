@@ -22,7 +22,7 @@ from fedsim.engine.round.early_stopping import EarlyStopping
 from fedsim.engine.round.suspendable_run import PendingRound, Suspendable
 from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone, Vectors
 from fedsim.metrics.metric import Metric, Round
-from fedsim.metrics.rounds_csv import RoundsCsv
+from fedsim.metrics.rounds_csv import RoundsCsvWriter
 from fedsim.participation import ScheduleHash
 from fedsim.participation.simulator import ParticipationSimulator, RoundAttendance
 from fedsim.scenario.plugins import format_plugin_location
@@ -59,7 +59,7 @@ ProgressT = TypeVar("ProgressT", bound=LoopProgress)
 OutcomeT = TypeVar("OutcomeT", bound=AggregationOutcome)
 
 
-def noop_phase_callback(point: str, round: int) -> None:
+def noop_round_phase_callback(point: str, round: int) -> None:
     """Do nothing. This is the default for `on_phase`, the function that is called before each phase of a round."""
 
 
@@ -118,10 +118,10 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     run_id: str
     schedule_hash: ScheduleHash
     emit: Callable[[Event], None]
-    csv: RoundsCsv
+    csv: RoundsCsvWriter
     signals: StopSignals
     write_checkpoint: Callable[[], None] | None = None
-    on_phase: Callable[[str, int], None] = noop_phase_callback
+    on_phase: Callable[[str, int], None] = noop_round_phase_callback
     before_round: Callable[[int], None] | None = None
     custom_metric_definitions: Sequence[Metric] = ()
     callbacks: Callbacks = field(default_factory=Callbacks)
@@ -144,7 +144,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         return self._progress
 
     @property
-    def has_starting_state(self) -> bool:
+    def is_training_state_loaded(self) -> bool:
         """Whether the training loop has been given a state to start from: the initial state or a checkpoint."""
         return self._progress is not None
 
@@ -173,9 +173,9 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             if self.before_round is not None:
                 self.before_round(round)
             self.on_phase("choose", round)
-            work = self.call_timed("choose_s", self.choose_participants, round)
+            work = self.call_and_record_duration("choose_s", self.choose_participants, round)
             self.on_phase("send", round)
-            sent = self.call_timed("send_s", self.grid.send_training_tasks, work)
+            sent = self.call_and_record_duration("send_s", self.grid.send_training_tasks, work)
             self.on_phase("collect", round)
             start = perf_counter()
             # The caller trains the clients now, possibly in one batch with those of other runs.
@@ -248,10 +248,10 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         After this call, the round counts as completed.
         """
         start, outcome = perf_counter(), completed.outcome
-        values = {**self.advance_state(round, completed), **probe_metrics}
+        values = {**self.update_state_after_round(round, completed), **probe_metrics}
         if self.custom_metric_definitions:
             values |= self.compute_custom_metrics(
-                self.add_models_to_metric_input(Round(round, outcome.cohort.clients, values), completed)
+                self.expose_models_to_custom_metrics(Round(round, outcome.cohort.clients, values), completed)
             )
         self.environment.add_round_to_schedule_hash(self.schedule_hash, completed.attendance)
         self.all_rounds_empty = self.all_rounds_empty and not len(outcome.cohort)
@@ -270,7 +270,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         if self.callbacks.functions:
             self.callbacks.enqueue_metrics(round, values)
             if not due:  # The last round is always evaluated, so we must know now whether a callback stops the run.
-                self.callbacks.dispatch_deferring_errors()
+                self.callbacks.call_callbacks_and_defer_errors()
                 due = finite and self.callbacks.stop_reason is not None
         # This excludes the time to write the row, which the row itself cannot contain.
         values["record_s"] = perf_counter() - start
@@ -288,7 +288,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         # Checked again, because gossip learns only from an evaluation whether its models are finite.
         self.early_stopping = replace(self.early_stopping, finite=finite and (not due or self.is_model_finite()))
         timings = {name: value for name, value in values.items() if name.endswith("_s")}
-        self.add_timings({**timings, "updates_per_s": len(outcome.cohort) / values["round_s"]})
+        self.record_round_phase_timings({**timings, "updates_per_s": len(outcome.cohort) / values["round_s"]})
 
     @property
     def _can_evaluation_stop_run(self) -> bool:
@@ -308,7 +308,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         thresholds = () if scenario.stop is None else scenario.stop.worse_than or ()
         return round % scenario.evaluate.every == 0 or any(round == check_round for check_round, _ in thresholds)
 
-    def add_models_to_metric_input(self, round: Round, completed: CompletedRound[OutcomeT]) -> Round:
+    def expose_models_to_custom_metrics(self, round: Round, completed: CompletedRound[OutcomeT]) -> Round:
         """Give user-defined metric functions access to the current models.
 
         These functions receive the object `round`. This method adds the models to that object and returns it.
@@ -322,7 +322,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         }
 
     @abstractmethod
-    def advance_state(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, float]:
+    def update_state_after_round(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, float]:
         """Update the training loop's state with a completed round, and return the round's metrics."""
 
     def build_per_client_metrics(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, npt.NDArray[Any]]:
@@ -352,13 +352,13 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         `vectors` holds the scores of the individually evaluated clients.
         """
         self.latest_results["final"] = {"round": round, **values}
-        self.callbacks.store_evaluation(round, values)
+        self.callbacks.store_latest_evaluation_metrics(round, values)
         # Early stopping ignores an extra evaluation of the last round. Otherwise an extended run could stop in a
         # different round than a run that was planned longer from the start.
         if self._is_evaluation_due(round):
             self.early_stopping = self.early_stopping.observe_metrics(self.experiment.scenario.stop, values)
         values = {**values, "evaluate_s": seconds}
-        self.add_timings({"evaluate_s": seconds})
+        self.record_round_phase_timings({"evaluate_s": seconds})
         self.csv.add_evaluation(round, values)
         self.emit(Evaluated(run=self.run_id, round=round, values=values, vectors=vectors or {}))
 
@@ -373,7 +373,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             self.report_background_evaluations(wait=True)  # A resumed run would not evaluate these rounds again.
             start = perf_counter()
             self.write_checkpoint()
-            self.add_timings({"save_s": perf_counter() - start})
+            self.record_round_phase_timings({"save_s": perf_counter() - start})
 
     @abstractmethod
     def collect_final_models(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
@@ -384,7 +384,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         if failures and self.experiment.scenario.on_client_error == "fail":
             raise build_client_error(round, failures)
 
-    def add_timings(self, seconds: Mapping[str, float]) -> None:
+    def record_round_phase_timings(self, seconds: Mapping[str, float]) -> None:
         """Record how long the phases of a round took, for the median timings in the run's summary.
 
         Only the latest rounds are kept, so that memory use is bounded.
@@ -392,7 +392,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         for name, value in seconds.items():
             self.timing_history.setdefault(name, deque(maxlen=MAX_TIMINGS)).append(value)
 
-    def call_timed(self, phase: str, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def call_and_record_duration(self, phase: str, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function, and add its duration to the timing metric `phase` of the current round, such as `send_s`."""
         start = perf_counter()
         result = function(*args, **kwargs)

@@ -94,7 +94,7 @@ def compute_round_metrics(
         values["memory_age_max"] = float(ages.max(initial=0))
     values |= outcome.diagnostics.values
     if WEIGHT in outcome.diagnostics.vectors:
-        values |= compute_inverse_probability_errors(outcome.diagnostics, population)
+        values |= measure_estimated_client_weight_error(outcome.diagnostics, population)
     return values
 
 
@@ -116,7 +116,7 @@ def count_reply_bytes(replies: Iterable[Reply]) -> int:
     return sum(array.nbytes for reply in replies for array in (*reply.sums.values(), reply.clients))
 
 
-def compute_inverse_probability_errors(diagnostics: Diagnostics, population: Population) -> dict[str, float]:
+def measure_estimated_client_weight_error(diagnostics: Diagnostics, population: Population) -> dict[str, float]:
     """Return the bias and variance of a strategy's estimates of the clients' inverse participation probabilities.
 
     The result is empty if the true probabilities are unknown.
@@ -195,7 +195,7 @@ class RunTotals:
     staleness: Ids | None = None
 
     @staticmethod
-    def create_initial(num_clients: int, diagnostics: Diagnostics) -> RunTotals:
+    def create_before_first_round(num_clients: int, diagnostics: Diagnostics) -> RunTotals:
         """Return a run's cumulative statistics, such as traffic and client weights, as they are before round 1.
 
         `diagnostics` holds the metrics that the aggregation rule reports. If they include estimated client weights, as
@@ -306,7 +306,7 @@ def compute_round_traffic_bytes(
     base_bytes = (
         0
         if adapters is None or unfetched_base_rank is None
-        else adapters.count_residual_download_bytes(unfetched_base_rank[attendance.scheduled])
+        else adapters.count_fedex_download_bytes(unfetched_base_rank[attendance.scheduled])
     )
     return {"bytes_down": float(len(attendance.scheduled) * down + base_bytes), "bytes_up": float(uploaded)}
 

@@ -17,13 +17,13 @@ from fedsim.core.contracts import SUMMED_DIAGNOSTICS, Parameters, RuleState, Vec
 from fedsim.core.state_serialization import SAVED_AS
 from fedsim.core.sums import DELTA
 from fedsim.engine.experiment.client_evaluation import evaluate_models
-from fedsim.engine.experiment.host_evaluation import HostEvaluation
+from fedsim.engine.experiment.host_evaluation import EvaluationOnWorkers
 from fedsim.engine.experiment.personal_evaluation import PersonalEvaluation
 from fedsim.engine.round.loop import CompletedRound, RoundLoop
 from fedsim.engine.round.metrics import RunTotals, compute_round_metrics, compute_round_traffic_bytes
 from fedsim.metrics.events import Notice, Vectors
 from fedsim.metrics.metric import Round
-from fedsim.participation.buffered.simulator import BufferedParticipationSimulator
+from fedsim.participation.buffered.simulator import AsyncParticipationSimulator
 from fedsim.participation.buffered.statistics import summarize_staleness
 from fedsim.server import privacy
 from fedsim.server.base import RoundResult, ServerState, ServerStrategy
@@ -67,7 +67,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         number = (0,) if getattr(self.experiment.scenario.model, "has_per_node_init", False) else ()
         server = self.strategy.initialize_state(self.experiment.trainer.create_initial_model(*number))
         _, diagnostics = self.experiment.compute_initial_rule_metrics()
-        totals = RunTotals.create_initial(self.experiment.population.num_clients, diagnostics)
+        totals = RunTotals.create_before_first_round(self.experiment.population.num_clients, diagnostics)
         return TrainingState(0, server, totals, self.prober.initialize_compared_rules() if self.prober else {})
 
     def restore_strategy_state(self, progress: TrainingState) -> None:
@@ -94,7 +94,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
             **{tag: estimate.to_dict() for tag, estimate in result.estimates.items()},
         }
         values = result.to_metrics()
-        if isinstance(self.environment, BufferedParticipationSimulator):
+        if isinstance(self.environment, AsyncParticipationSimulator):
             buffer = self.environment.cursor.move_to_server_step(round).cohort
             values["probe_delay"] = self.prober.measure_staleness_error(self.grid, server, buffer)
         return values | {"probe_s": perf_counter() - start}
@@ -105,7 +105,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         Each mean is recomputed from the clients' vectors. The result maps a metric name to the largest error.
         """
         drifts: dict[str, float] = {}
-        for name, mean, weights in self.strategy.list_client_state_running_means(self.progress.server, round):
+        for name, mean, weights in self.strategy.list_means_of_stored_client_vectors(self.progress.server, round):
             metric = "memory_drift" if name == DELTA else "control_drift"
             drift = float(np.linalg.norm(mean - self.grid.recompute_stored_update_sum(weights, name)))
             drifts[metric] = max(drift, drifts.get(metric, 0.0))
@@ -129,11 +129,11 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
 
         If a client failed and the scenario has `on_client_error: fail`, raise an error.
         """
-        outcome = self.call_timed("step_s", self.strategy.step, round, replies.replies)
+        outcome = self.call_and_record_duration("step_s", self.strategy.step, round, replies.replies)
         self.check_client_failures(round, outcome.failures)
         return CompletedRound(self.environment.compute_round_attendance(round), outcome, replies.host_seconds)
 
-    def advance_state(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, float]:
+    def update_state_after_round(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, float]:
         """Update the training state and the run's statistics with a completed round, and return the round's metrics."""
         server, outcome, attendance = self.strategy.state, completed.outcome, completed.attendance
         assert server is not None
@@ -164,7 +164,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         audited = {} if every is None or round % every else self.measure_running_mean_rounding_error(round)
         return {**values, **self.compute_round_timings(completed.host_seconds), **audited}
 
-    def add_models_to_metric_input(self, round: Round, completed: CompletedRound[RoundResult]) -> Round:
+    def expose_models_to_custom_metrics(self, round: Round, completed: CompletedRound[RoundResult]) -> Round:
         """Add the new global model and its update to the object that user-defined metric functions receive."""
         params = self.progress.server.params[: self.experiment.trainer.layout.size]
         return replace(round, params=params, update=completed.outcome.update)
@@ -216,8 +216,8 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         self._evaluations.clear()
 
     @cached_property
-    def _host_evaluation(self) -> HostEvaluation:
-        return HostEvaluation(self.experiment, self.grid)
+    def _host_evaluation(self) -> EvaluationOnWorkers:
+        return EvaluationOnWorkers(self.experiment, self.grid)
 
     @cached_property
     def _personal_evaluation(self) -> PersonalEvaluation:
@@ -254,7 +254,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
             metrics = evaluate_models(evaluator, population, models, run)
             if per_client is not None:
                 statistics, scores = per_client.evaluate(models, round, run, last_rounds, from_nodes)
-                metrics, vectors = metrics | statistics, scores.to_vectors()
+                metrics, vectors = metrics | statistics, scores.to_named_arrays()
             return (
                 metrics | privacy.compute_epsilon_metrics(scenario, population, round),
                 personal_seconds + perf_counter() - start,

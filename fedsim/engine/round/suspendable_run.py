@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:  # A process that only dispatches runs need not import Flower.
-    from fedsim.backends.grid import CollectedReplies, NodeGrid, PendingTasks
+    from fedsim.backends.grid import CollectedReplies, NodeGrid, PendingTrainingTasks
 
 T = TypeVar("T")
 
@@ -21,7 +21,7 @@ class PendingRound:
     """A round that has sent its training tasks to a back end (`grid`), and is waiting for the clients' replies."""
 
     grid: NodeGrid
-    sent: PendingTasks
+    sent: PendingTrainingTasks
 
 
 Suspendable = Generator[PendingRound, "CollectedReplies", T]

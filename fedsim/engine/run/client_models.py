@@ -20,7 +20,7 @@ from fedsim.backends.grid import NodeGrid
 from fedsim.clients.training import Trainer
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.sums import group_by_node
+from fedsim.core.sums import group_clients_by_node
 from fedsim.engine.run.folder import CLIENT_MODELS_FILE, PARAMS_FILE
 from fedsim.system.files import atomic_write
 
@@ -65,10 +65,10 @@ def write_client_models(
     ends = dict(zip(all_names, accumulate(layout.sizes + layout.buffers.sizes), strict=True))
     sizes = dict(zip(all_names, layout.sizes + layout.buffers.sizes, strict=True))
     ranges = np.array([(ends[name] - sizes[name], ends[name]) for name in names], np.int64)
-    chunk = grid.num_nodes * max(1, CHUNK_BYTES // (4 * layout.total_size))
+    chunk = grid.num_nodes * max(1, CHUNK_BYTES // (4 * layout.num_param_and_buffer_elements))
 
     def fetch(params: Parameters, clients: Ids) -> Parameters:
-        positions = dict(group_by_node(clients, grid.num_nodes))
+        positions = dict(group_clients_by_node(clients, grid.num_nodes))
         calls = {node: (params, clients[indices], round, ranges) for node, indices in positions.items()}
         rows = np.empty((len(clients), sum(sizes[name] for name in names)), np.float32)
         for node, node_rows in grid.call_nodes("read_client_tensors", calls).items():

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.backends.flower.app_folder import FlowerApp
-from fedsim.backends.flower.app_participation import AppParticipation, ObservedRound
+from fedsim.backends.flower.app_participation import FlowerAppParticipationTracker, FlowerAppRoundRecord
 from fedsim.backends.flower.app_run import run_app
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import EnvironmentInfo, ParticipationProcess
@@ -21,16 +21,16 @@ from fedsim.core.flower_project import read_flower_project
 from fedsim.engine.run.folder import ROUNDS_FILE, SCENARIO_FILE, SUMMARY_FILE, RunFolder, create_run_folder
 from fedsim.engine.run.run_description import summarize_timing
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted, new_run_id
-from fedsim.metrics.recorder import Recorder
+from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.registry import list_csv_columns
-from fedsim.metrics.rounds_csv import RoundsCsv
+from fedsim.metrics.rounds_csv import RoundsCsvWriter
 from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.participation import ScheduleHash
 from fedsim.scenario import Scenario, from_dict, slugify
 from fedsim.store.sink import DatabaseSink
 from fedsim.system.files import atomic_write
-from fedsim.system.versions import read_versions
+from fedsim.system.versions import read_package_versions
 
 APP_METRIC_NAMES = {"accuracy": "test_accuracy", "acc": "test_accuracy", "loss": "test_loss"}
 """Maps the names that apps use for the global model's metrics to fedsim's names."""
@@ -65,24 +65,24 @@ class _FlowerAppMetricsWriter:
     """Writes the metrics of a running Flower app to rounds.csv and to the database, round by round."""
 
     run: str
-    csv: RoundsCsv
-    recorder: Recorder
+    csv: RoundsCsvWriter
+    recorder: RunEventRecorder
     schedule: ScheduleHash
     rounds: int = 0
     final: dict[str, float] = field(default_factory=dict)
     round_start: float = field(default_factory=time.perf_counter)
     seconds: list[float] = field(default_factory=list)
 
-    def record_round(self, observed: ObservedRound) -> None:
+    def record_round(self, observed: FlowerAppRoundRecord) -> None:
         """Save the metrics of a Flower app's finished round. Rounds that the app skipped are saved as empty rounds."""
         if observed.round == 0:
             self._record_evaluation(observed)
         while self.rounds < observed.round - 1:
-            self._write_metrics_row(ObservedRound(self.rounds + 1, np.zeros(0, np.int64)))
+            self._write_metrics_row(FlowerAppRoundRecord(self.rounds + 1, np.zeros(0, np.int64)))
         if observed.round > self.rounds:
             self._write_metrics_row(observed)
 
-    def _write_metrics_row(self, observed: ObservedRound) -> None:
+    def _write_metrics_row(self, observed: FlowerAppRoundRecord) -> None:
         self.rounds = observed.round
         self.schedule.update(observed.available)
         clients = np.array(sorted(observed.replied), np.int64)
@@ -109,14 +109,14 @@ class _FlowerAppMetricsWriter:
             self.recorder.emit(Notice(run=self.run, round=observed.round, kind="raised", text=text, client=node))
         self._record_evaluation(observed)
 
-    def _record_evaluation(self, observed: ObservedRound) -> None:
+    def _record_evaluation(self, observed: FlowerAppRoundRecord) -> None:
         metrics = collect_evaluation_metrics(observed)
         if metrics:
             self.final = {"round": observed.round, **metrics}
             self.recorder.emit(Evaluated(run=self.run, round=observed.round, values=metrics))
 
 
-def collect_evaluation_metrics(observed: ObservedRound) -> dict[str, float]:
+def collect_evaluation_metrics(observed: FlowerAppRoundRecord) -> dict[str, float]:
     """Return the evaluation metrics of a Flower app's round. `accuracy` and `loss` also get the prefix `test_`."""
     reported = observed.metrics
     metrics = {
@@ -189,7 +189,7 @@ def _run_flower_app_and_save_metrics(
     atomic_write(folder.path / SCENARIO_FILE, f"{text}\n".encode())
     candidates = (app.config.get(name) for name in NUM_ROUNDS_KEYS)
     expected = next((count for count in candidates if isinstance(count, int) and count > 0), 1)
-    recorder = Recorder([DatabaseSink(store, folder.path / SPOOL_FILE)])
+    recorder = RunEventRecorder([DatabaseSink(store, folder.path / SPOOL_FILE)])
     identity: dict[str, Any] = {
         "run": run,
         "name": app.folder.name,
@@ -203,16 +203,16 @@ def _run_flower_app_and_save_metrics(
             rounds=expected,
             scenario=text,
             scenario_hash=hash,
-            versions=read_versions(),
+            versions=read_package_versions(),
             folder=str(folder.path),
             store=store,
         )
     )
     status, seconds = "failed", 0.0
     error: BaseException | None = None
-    with RoundsCsv(folder.path / ROUNDS_FILE, list_csv_columns(CSV_COLUMNS)) as csv:
+    with RoundsCsvWriter(folder.path / ROUNDS_FILE, list_csv_columns(CSV_COLUMNS)) as csv:
         app_recorder = _FlowerAppMetricsWriter(run, csv, recorder, ScheduleHash(num_nodes))
-        app_participation = AppParticipation(process, app_recorder.record_round)
+        app_participation = FlowerAppParticipationTracker(process, app_recorder.record_round)
         try:
             seconds = run_app(
                 app,
@@ -244,7 +244,7 @@ def _run_flower_app_and_save_metrics(
         "timing": summarize_timing({"round_s": app_recorder.seconds}, 0.0),
         "peak_rss_bytes": peak_rss_bytes(),
         "engine": {"kind": "flower-app", "nodes": num_nodes, "hosts": hosts},
-        "versions": read_versions(),
+        "versions": read_package_versions(),
         "store": store,
     }
     recorder.flush()

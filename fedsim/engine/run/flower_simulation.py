@@ -14,7 +14,7 @@ from queue import Empty, Queue
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
-from fedsim.backends.flower.client_app import CachedHostFactory, NodeApp
+from fedsim.backends.flower.client_app import CachedHostFactory, NodeClientApp
 from fedsim.backends.flower.grid import FlowerGrid
 from fedsim.backends.host import HostSettings
 from fedsim.backends.ray.session import START_TIMEOUT_S, open_ray_session, pausing_garbage_collection
@@ -94,7 +94,7 @@ def open_flower_simulation(
             grid_queue.put(grid)
             done.wait()  # The simulation ends when its ServerApp returns.
 
-        client = NodeApp(CachedHostFactory(ray.put(plan), ray.put(data), num_nodes))
+        client = NodeClientApp(CachedHostFactory(ray.put(plan), ray.put(data), num_nodes))
 
         def simulate() -> None:
             try:

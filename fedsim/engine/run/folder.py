@@ -32,7 +32,7 @@ from fedsim.scenario import Scenario, find_parent_container, from_dict, hash_inp
 from fedsim.scenario.hashing import list_current_and_legacy_hashes
 from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from fedsim.scenario.raw_scenario import Overrides
-from fedsim.system.files import atomic_write, check_path, remove_temporary_files, reporting_disk_errors
+from fedsim.system.files import atomic_write, check_path_is_valid, remove_temporary_files, reporting_disk_errors
 from fedsim.system.process_resources import lock_file
 
 SCENARIO_FILE, ROUNDS_FILE, PARAMS_FILE, SUMMARY_FILE = "scenario.yaml", "rounds.csv", "params.npz", "summary.json"
@@ -194,7 +194,7 @@ def create_run_folder(out: str | Path | None, default: str, *, overwrite: bool =
                     number += 1
                 else:
                     return RunFolder(path)
-    path = check_path(resolve_path(out), "--out")
+    path = check_path_is_valid(resolve_path(out), "--out")
     if path.exists() and not path.is_dir():
         raise ScenarioError(f"--out {path}: is a file, not a folder")
     is_used = path.is_dir() and any(path.iterdir())
@@ -211,7 +211,7 @@ def create_run_folder(out: str | Path | None, default: str, *, overwrite: bool =
 
 def reopen_run_folder(path: str | Path) -> RunFolder:
     """Lock the folder of an existing run and return it. Raise ScenarioError if the folder holds no run."""
-    folder = check_path(resolve_path(path), "the run's folder")
+    folder = check_path_is_valid(resolve_path(path), "the run's folder")
     if not (folder / SCENARIO_FILE).is_file():
         raise ScenarioError(f"{folder}: is not a run folder ({SCENARIO_FILE} is missing)")
     return RunFolder(folder)
@@ -260,7 +260,7 @@ class PreviousRun:
         rows = folder / ROUNDS_FILE
         return bool(every and rows.is_file() and count_complete_rounds(rows) > every)
 
-    def find_round_to_repeat(self, longer: Scenario) -> int | None:
+    def find_round_to_rerun_when_extending(self, longer: Scenario) -> int | None:
         """Return the round that must run again when the user adds rounds to a finished run, or None if there is none.
 
         A run always evaluates the model in its final round, even if no evaluation is scheduled there. Such a round is
@@ -319,7 +319,7 @@ def write_run_metadata(
         KEY: RUN_FORMAT.version,
         "first_format": first_format,
         "run": run,
-        "began": outputs.FoldersAtRunStart.read(folder, home),
+        "began": outputs.OriginalRunPaths.read(folder, home),
         "folder": os.path.abspath(home or folder),
         "scenario": to_mapping(scenario),
         "scenario_hash": hash,
@@ -385,7 +385,7 @@ class RunMetadata:
         """Describe each numerical bug fix that was released after this run began and that affects its results."""
         return describe_numerical_fixes(scenario, self.first_format)
 
-    def apply_original_release_defaults(self, scenario: Scenario) -> Scenario:
+    def apply_old_fedsim_version_defaults(self, scenario: Scenario) -> Scenario:
         """Return the scenario with the default values of the fedsim release that started this run.
 
         Release 0.1 never rescaled the clients' stored updates when the learning rate changed.
@@ -454,12 +454,12 @@ def read_previous_run(folder: Path) -> PreviousRun:
             raise
         now, inputs, metadata = moved
     metadata.reject_changed_inputs(folder, inputs if metadata.inputs is not None else ())
-    now = metadata.apply_original_release_defaults(now)
+    now = metadata.apply_old_fedsim_version_defaults(now)
     try:
         scenario_folder = now.folder if metadata.inputs else metadata.scenario["folder"]
         with loading_saved_scenario():
             before = from_dict(metadata.update_input_paths(now, inputs), folder=scenario_folder)
-        before = metadata.apply_original_release_defaults(before)
+        before = metadata.apply_old_fedsim_version_defaults(before)
     except (KeyError, TypeError, IndexError, ValueError, OverflowError, RecursionError, ScenarioError) as error:
         raise ScenarioError(f"{folder}: cannot be resumed, because its {METADATA_FILE} is damaged") from error
     lines = describe_scenario_differences(to_mapping(before), to_mapping(replace(now, rounds=before.rounds)))
@@ -525,7 +525,7 @@ def _guess_moved_scenario_folders(before: Path, run_before: str | None, run_now:
         yield from filter(Path.is_dir, endings)
 
 
-def reject_changed_overrides(folder: Path, scenario: Scenario, overrides: Overrides) -> None:
+def reject_changed_overrides_on_resume(folder: Path, scenario: Scenario, overrides: Overrides) -> None:
     """Raise ScenarioError if the overrides passed again to `fedsim.resume` would change the run's scenario."""
     if not overrides:
         return

@@ -78,7 +78,11 @@ def estimate_client_state_size(experiment: Experiment, folder: Path) -> ClientSt
     ever_seen = np.ones(count)
     if isinstance(scenario.strategy, PeerRule):
         # Each client holds its model, its model at the start of the round, and what it received from its neighbors.
-        label, tier, bytes_per_client = "client models", "ram", 3 * 4 * experiment.trainer.layout.total_size
+        label, tier, bytes_per_client = (
+            "client models",
+            "ram",
+            3 * 4 * experiment.trainer.layout.num_param_and_buffer_elements,
+        )
     elif experiment.client_stored_vector_names or experiment.personal_state_size:
         label, tier = "client memories", scenario.memory.tier
         bytes_per_client = count_row_bytes(experiment.trainer.layout.size, scenario.memory.dtype) * len(
@@ -89,7 +93,7 @@ def estimate_client_state_size(experiment: Experiment, folder: Path) -> ClientSt
         offline = offline or any(hooks.trains_offline for hooks in experiment.client_hooks)
         if experiment.population.probabilities is not None and not offline:
             ever_seen = 1.0 - (1.0 - experiment.population.probabilities) ** scenario.rounds
-        elif (server := scenario.buffered_server) is not None and server.has_simulated_arrivals:
+        elif (server := scenario.buffered_server) is not None and server.simulates_update_arrival_times:
             ever_seen *= min(1.0, scenario.rounds * (server.buffer or 1) / count)
     else:
         return None
@@ -117,7 +121,7 @@ def estimate_memory_footprint(experiment: Experiment, estimate: ClientStateSizeE
     memories = 2 * estimate.total_bytes if estimate is not None and estimate.tier == "ram" else 0
     # Counted in float64 vectors: three sums per node, the server's vectors, and two float32 vectors per lane client.
     vectors = 3 * nodes + 8 + min(trainer.clients_per_call, -(-data.num_clients // nodes))
-    run_bytes = memories + 8 * trainer.segments.full_layout.total_size * vectors
+    run_bytes = memories + 8 * trainer.segments.full_layout.num_param_and_buffer_elements * vectors
     return {id(experiment): run_bytes, id(data): getattr(data, "nbytes", 0)}  # Custom data may lack `nbytes`.
 
 

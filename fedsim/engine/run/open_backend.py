@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.backends.grid import NodeGrid, NoticeCallback, ignore_notice
+from fedsim.backends.grid import NodeGrid, NoticeCallback, ignore_status_message
 from fedsim.clients import gpu, reproducible_numerics
 from fedsim.core import PeerRule
 from fedsim.engine.experiment import Experiment
@@ -68,13 +68,15 @@ def open_training_backend(
     fork_server : a running helper process that starts worker processes quickly by forking.
     """
     require_cuda_if_requested(experiment.scenario.engine)
-    suggest_gpu(experiment, notice or ignore_notice)
+    suggest_gpu(experiment, notice or ignore_status_message)
     state_estimate = check_local_memory_capacity(experiment, folder)
     engine, reason = experiment.scenario.engine, ""
     if isinstance(engine, AutoEngine):
         engine, reason = choose_engine(experiment, engine)
         log.info("engine: %s", reason)
-    with _open_engine_backend(experiment, engine, folder, ray, notice or ignore_notice, flower, fork_server) as grid:
+    with _open_engine_backend(
+        experiment, engine, folder, ray, notice or ignore_status_message, flower, fork_server
+    ) as grid:
         if state_estimate is not None and state_estimate.tier == CLUSTER_RAM:
             from fedsim.backends.ray.grid import RayGrid
 

@@ -37,7 +37,7 @@ BACKED_UP_FILES = (SCENARIO_FILE, METADATA_FILE, ROUNDS_FILE, SCALARS, PARAMS_FI
 
 
 @dataclass(frozen=True)
-class PreviousResult:
+class RunResultsBackup:
     """The results that a run had before it was resumed: its summary, and a backup of the files that are overwritten.
 
     The backup stays in a subfolder until the resumed run ends. If that run is killed, the next resume finds it there.
@@ -47,14 +47,14 @@ class PreviousResult:
     backup_folder: Path
 
     @classmethod
-    def back_up(cls, folder: Path) -> PreviousResult | None:
+    def back_up(cls, folder: Path) -> RunResultsBackup | None:
         """Back up the results in a run folder and return the backup. Return None if the folder has no results yet."""
         summary, kept = read_summary(folder), folder / BACKUP_FOLDER
         if not summary:
             return None
         summary_bytes = (folder / SUMMARY_FILE).read_bytes()
         if not (kept / SUMMARY_FILE).is_file() or (kept / SUMMARY_FILE).read_bytes() != summary_bytes:
-            remove_backup(folder)
+            remove_results_backup(folder)
             # Release 0.1 (no "folder" key) made no backup, so a killed session may have overwritten its result.
             if "folder" not in summary and has_rounds_csv_changed(folder, summary):
                 return None
@@ -74,7 +74,7 @@ class PreviousResult:
         """The number of rounds that the run's scenario asked for before it was resumed."""
         return int(RunMetadata.read(self.backup_folder).scenario["rounds"])
 
-    def has_more_progress_than(self, rounds: int, status: str) -> bool:
+    def has_more_rounds_than_resumed_run(self, rounds: int, status: str) -> bool:
         """Return whether a run had completed more rounds before it was resumed than at the end of the resumed attempt.
 
         If so, the earlier results should be kept. With equal numbers of rounds, a finished run beats an unfinished one.
@@ -107,7 +107,7 @@ class PreviousResult:
         return write_summary(folder / SUMMARY_FILE, {**self.summary, CHECKSUMS_KEY: files})
 
 
-def remove_backup(folder: Path) -> None:
+def remove_results_backup(folder: Path) -> None:
     """Delete the backup of a run's earlier results, which is made when the run is resumed."""
     shutil.rmtree(folder / BACKUP_FOLDER, ignore_errors=True)
 

@@ -31,14 +31,14 @@ from fedsim.engine.run.folder import METADATA_ERRORS, METADATA_FILE, ROUNDS_FILE
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.scenario import dump, find_parent_container, load
-from fedsim.system.files import atomic_write, check_path, create_folder_atomically, reporting_disk_errors
-from fedsim.system.remote_folder import CheckpointURL, is_url
+from fedsim.system.files import atomic_write, check_path_is_valid, create_folder_atomically, reporting_disk_errors
+from fedsim.system.remote_folder import RemoteCheckpointFolder, is_url
 
 ARCHIVE_FILE, INPUT_INDEX_FILE, INPUTS_FOLDER = "run.zip", "inputs.json", "inputs"
 RUN_FILES = (SCENARIO_FILE, METADATA_FILE, ROUNDS_FILE, SCALARS)
 
 
-def upload_run_files(checkpoint: CheckpointURL, folder: Path, inputs: Sequence[HashedInputFile]) -> None:
+def upload_run_files(checkpoint: RemoteCheckpointFolder, folder: Path, inputs: Sequence[HashedInputFile]) -> None:
     """Upload a run's scenario, metadata and metrics to a remote checkpoint, with any input files not yet uploaded."""
     inputs_url = checkpoint.parent.parent / INPUTS_FOLDER
     inputs = [input_file for input_file in inputs if input_file.is_copied_to_other_machines]
@@ -87,9 +87,9 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
     NoCheckpointError : the URL holds no checkpoint from which a run folder can be rebuilt.
     DiskError : the store cannot be reached, or the folder cannot be written.
     """
-    run = _find_remote_run_url(CheckpointURL(url.rstrip("/")).check_protocol())
+    run = _find_remote_run_url(RemoteCheckpointFolder(url.rstrip("/")).check_protocol())
     checkpoint, files = _read_newest_run_archive(run)
-    folder = check_path(resolve_path(out or Path("runs", run.name)), "--out").absolute()
+    folder = check_path_is_valid(resolve_path(out or Path("runs", run.name)), "--out").absolute()
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         with suppress(*METADATA_ERRORS):
             saved_round = int(checkpoint.name.removeprefix("round-"))
@@ -122,7 +122,7 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
     return folder
 
 
-def _find_remote_run_url(location: CheckpointURL) -> CheckpointURL:
+def _find_remote_run_url(location: RemoteCheckpointFolder) -> RemoteCheckpointFolder:
     names = location.list_entry_names()
     if any(name.startswith("round-") for name in names):
         return location
@@ -140,10 +140,10 @@ def _find_remote_run_url(location: CheckpointURL) -> CheckpointURL:
     return runs[0]
 
 
-def _read_newest_run_archive(run: CheckpointURL) -> tuple[CheckpointURL, dict[str, bytes]]:
+def _read_newest_run_archive(run: RemoteCheckpointFolder) -> tuple[RemoteCheckpointFolder, dict[str, bytes]]:
     """Return the newest remote checkpoint that has an intact run.zip, and the files in that archive by name."""
     for checkpoint in reversed(list_checkpoints(run)):
-        assert isinstance(checkpoint, CheckpointURL)
+        assert isinstance(checkpoint, RemoteCheckpointFolder)
         if not checkpoint.has_file(ARCHIVE_FILE):
             continue
         with TemporaryDirectory(prefix="fedsim-") as name, suppress(BadZipFile, zlib.error, EOFError, KeyError):
@@ -159,7 +159,7 @@ def _read_newest_run_archive(run: CheckpointURL) -> tuple[CheckpointURL, dict[st
     )
 
 
-def _download_input_files(inputs_url: CheckpointURL, files: Mapping[str, str], root: Path) -> None:
+def _download_input_files(inputs_url: RemoteCheckpointFolder, files: Mapping[str, str], root: Path) -> None:
     """Download a run's input files into the folder `root`. For example, /data/a.csv is saved as root/data/a.csv."""
     for path, digest in files.items():
         copy = _build_download_path(root, path)

@@ -18,7 +18,7 @@ from fedsim.engine.checkpoint.location import check_checkpoint_path
 from fedsim.engine.checkpoint.storage import find_newest_checkpoint, list_checkpoints
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.round.callbacks import Callbacks
-from fedsim.engine.round.loop import noop_phase_callback
+from fedsim.engine.round.loop import noop_round_phase_callback
 from fedsim.engine.run.checksums import has_rounds_csv_changed
 from fedsim.engine.run.client_models import read_client_model
 from fedsim.engine.run.folder import (
@@ -29,13 +29,13 @@ from fedsim.engine.run.folder import (
     RunFolder,
     create_run_folder,
     read_previous_run,
-    reject_changed_overrides,
+    reject_changed_overrides_on_resume,
     reopen_run_folder,
 )
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
 from fedsim.engine.run.plugin_files import save_plugin_traceback
-from fedsim.engine.run.previous_result import FINISHED_STATUSES, remove_backup, resend_rounds_to_database
+from fedsim.engine.run.previous_result import FINISHED_STATUSES, remove_results_backup, resend_rounds_to_database
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.outputs import locate_database_from_summary, resolve_run_database_address
@@ -47,7 +47,7 @@ from fedsim.scenario.raw_scenario import Overrides
 from fedsim.store.missing_rounds import read_round_events
 from fedsim.system.files import remove_temporary_files
 from fedsim.system.signals import StopSignals, get_stop_signals
-from fedsim.system.versions import read_versions
+from fedsim.system.versions import read_package_versions
 
 if TYPE_CHECKING:
     import numpy.typing as npt
@@ -169,7 +169,7 @@ def execute_run(
     ray: RaySession | None = None,
     flower: Grid | None = None,
     fork_server: ForkServer | None = None,
-    on_phase: Callable[[str, int], None] = noop_phase_callback,
+    on_phase: Callable[[str, int], None] = noop_round_phase_callback,
     callbacks: Callbacks | None = None,
 ) -> Run:
     """Run a scenario from round 1 to its end.
@@ -252,7 +252,7 @@ def resume(
     signals: StopSignals | None = None,
     data: ClientData | None = None,
     ray: RaySession | None = None,
-    on_phase: Callable[[str, int], None] = noop_phase_callback,
+    on_phase: Callable[[str, int], None] = noop_round_phase_callback,
     repeated_overrides: Overrides = (),
 ) -> Run:
     """Resume the run in a folder. The result is the same as if the run had never stopped.
@@ -306,7 +306,7 @@ def open_existing_run(
     with _holding_run_folder_lock(reopen_run_folder(path), options.get("destination")) as folder:
         remove_temporary_files(folder.path)  # With the lock held, no other process is writing them.
         previous = read_previous_run(folder.path)
-        reject_changed_overrides(folder.path, previous.scenario, repeated_overrides)
+        reject_changed_overrides_on_resume(folder.path, previous.scenario, repeated_overrides)
         scenario = previous.scenario if rounds is None else previous.extend_scenario_to_rounds(rounds)
         summary = read_summary(folder.path)
         finished = summary.get("status") in FINISHED_STATUSES and summary.get("rounds", 0) >= scenario.rounds
@@ -316,7 +316,7 @@ def open_existing_run(
             )
             if summary.get("store") and options.get("destination") is None:
                 resend_rounds_to_database(store, *_rebuild_run_events(previous, folder.path, store, summary))
-            remove_backup(folder.path)  # A process may have been killed just before it removed the backup.
+            remove_results_backup(folder.path)  # A process may have been killed just before it removed the backup.
             yield Run(previous.run_id, folder.path.absolute(), store, summary)
             return
         require_cuda_if_requested(scenario.engine)
@@ -342,7 +342,7 @@ def open_existing_run(
         else:
             check_checkpoint_path(scenario)
         # A strategy with internal state cannot use a checkpoint, although earlier releases wrote them.
-        first_unusable = previous.find_round_to_repeat(scenario) if scenario.strategy.resumable else 0
+        first_unusable = previous.find_round_to_rerun_when_extending(scenario) if scenario.strategy.resumable else 0
         recorded_rounds = count_complete_rounds(folder.path / ROUNDS_FILE)
         # `before` is exclusive. A checkpoint can be used only if rounds.csv reaches its round.
         before = recorded_rounds + 1 if first_unusable is None else min(recorded_rounds + 1, first_unusable)
@@ -382,7 +382,7 @@ def open_existing_run(
             session.warn(
                 f"{', '.join(previous.unhashed_inputs)}: not hashed when the run began, so changes cannot be detected"
             )
-        session.check_same_machine()
+        session.check_machine_matches_checkpoint()
         yield session
 
 
@@ -400,7 +400,7 @@ def _rebuild_run_events(
         rounds=scenario.rounds,
         scenario=dump(scenario),
         scenario_hash=previous.scenario_hash,
-        versions=summary.get("versions") or read_versions(),
+        versions=summary.get("versions") or read_package_versions(),
         folder=os.path.abspath(folder),
         store=store,
     )

@@ -16,7 +16,7 @@ from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
 from fedsim.scenario import Scenario, explain_missing_participants
 from fedsim.scenario.error_messages import escape_control_characters
-from fedsim.system.versions import read_versions
+from fedsim.system.versions import read_package_versions
 
 
 def find_software_versions(scenario: Scenario | None = None) -> dict[str, str]:
@@ -24,7 +24,7 @@ def find_software_versions(scenario: Scenario | None = None) -> dict[str, str]:
     model = None if scenario is None else scenario.model
     libraries = ["transformers", "tokenizers"] if isinstance(model, HuggingFace) else []
     libraries += [] if find_lora(model) is None else ["peft"]
-    return read_versions() | {name: metadata.version(name) for name in libraries}
+    return read_package_versions() | {name: metadata.version(name) for name in libraries}
 
 
 def format_scenario_header(experiment: Experiment, hash: str) -> str:

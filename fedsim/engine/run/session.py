@@ -31,7 +31,7 @@ from fedsim.engine.checkpoint.storage import VerifiedCheckpoint, find_newest_che
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
-from fedsim.engine.round.loop import AnyRoundLoop, RunState, noop_phase_callback
+from fedsim.engine.round.loop import AnyRoundLoop, RunState, noop_round_phase_callback
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.round.suspendable_run import Suspendable, drive_run_to_completion
 from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums
@@ -52,9 +52,9 @@ from fedsim.engine.run.model_files import write_model_files
 from fedsim.engine.run.open_backend import create_training_loop, open_training_backend
 from fedsim.engine.run.plugin_files import copy_plugin_sources
 from fedsim.engine.run.previous_result import (
-    PreviousResult,
+    RunResultsBackup,
     format_database_gap_warning,
-    remove_backup,
+    remove_results_backup,
     resend_rounds_to_database,
 )
 from fedsim.engine.run.remote_storage import upload_run_files
@@ -68,19 +68,23 @@ from fedsim.engine.run.run_description import (
 )
 from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, list_csv_columns, list_reported_metrics
 from fedsim.metrics.outputs import resolve_run_database_address
-from fedsim.metrics.recorder import Recorder
+from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.registry import find_metric
-from fedsim.metrics.rounds_csv import RoundsCsv
+from fedsim.metrics.rounds_csv import RoundsCsvWriter
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.scenario import dump, scenario_hash
-from fedsim.scenario.plugins import explain_plugin_or_memory_error, find_plugins, list_plugins_without_source_file
+from fedsim.scenario.plugins import (
+    explain_plugin_or_out_of_memory_error,
+    find_plugins,
+    list_plugins_without_source_file,
+)
 from fedsim.scenario.sections import get_requested_device, requires_deterministic_gpu_kernels
 from fedsim.store.missing_rounds import find_missing_rounds, read_round_events
-from fedsim.store.sink import DatabaseSink, SpoolOnlySink
+from fedsim.store.sink import DatabaseSink, LocalBufferFileSink
 from fedsim.system.files import atomic_write
-from fedsim.system.remote_folder import CHECK_ACCESS, CheckpointURL, Digests
+from fedsim.system.remote_folder import CHECK_ACCESS, Digests, RemoteCheckpointFolder
 from fedsim.system.signals import Stopped, StopSignals
 
 if TYPE_CHECKING:
@@ -131,7 +135,7 @@ class RunSession:
         ray: RaySession | None = None,
         flower: Grid | None = None,
         fork_server: ForkServer | None = None,
-        on_phase: Callable[[str, int], None] = noop_phase_callback,
+        on_phase: Callable[[str, int], None] = noop_round_phase_callback,
         stop_after_round: int | None = None,
         hash: str | None = None,
         callbacks: Callbacks | None = None,
@@ -160,8 +164,10 @@ class RunSession:
         self.store = resolve_run_database_address(
             folder.path, self.scenario.metrics.store, destination and destination.absolute().parent
         )
-        database_sink = (DatabaseSink if destination is None else SpoolOnlySink)(self.store, folder.path / SPOOL_FILE)
-        self.recorder = Recorder([database_sink, *sinks, *self.scenario.metrics.open(folder.path)])
+        database_sink = (DatabaseSink if destination is None else LocalBufferFileSink)(
+            self.store, folder.path / SPOOL_FILE
+        )
+        self.recorder = RunEventRecorder([database_sink, *sinks, *self.scenario.metrics.open(folder.path)])
         self.loop: AnyRoundLoop | None = None
         self.results: tuple[dict[str, npt.NDArray[Any]], Parameters] | None = None
         self.startup_s, self.peak_memory_bytes = 0.0, 0
@@ -170,8 +176,8 @@ class RunSession:
         self.engine_description: dict[str, Any] = {}
         self.checkpoint_location = locate_checkpoints(self.scenario, folder.path.absolute(), run)
         """The location of the run's checkpoints. It is absolute, because hosts may have another working directory."""
-        self.previous_result: PreviousResult | None = None
-        self.csv: RoundsCsv | None = None
+        self.previous_result: RunResultsBackup | None = None
+        self.csv: RoundsCsvWriter | None = None
         self.start_event: RunStarted | None = None
 
     @property
@@ -181,14 +187,14 @@ class RunSession:
 
     def run(self) -> dict[str, Any]:
         """Train a run to its last round and return its summary. If the run fails, write summary.json before raising."""
-        return drive_run_to_completion(self.run_suspendable())
+        return drive_run_to_completion(self.run_as_pausable_generator())
 
-    def run_suspendable(self) -> Suspendable[dict[str, Any]]:
+    def run_as_pausable_generator(self) -> Suspendable[dict[str, Any]]:
         """Train a run as a generator that pauses in each round until it is sent the clients' replies.
 
         This lets the caller train the clients of several runs in one batch.
         """
-        self.previous_result = PreviousResult.back_up(
+        self.previous_result = RunResultsBackup.back_up(
             self.folder.path
         )  # This must happen before any file is overwritten.
         text = dump(self.scenario)
@@ -236,7 +242,7 @@ class RunSession:
             except FedsimError as failure:
                 status, error = "diverged" if isinstance(failure, NonFiniteError) else "failed", failure
             except Exception as failure:
-                error = explain_plugin_or_memory_error(self.scenario, failure)
+                error = explain_plugin_or_out_of_memory_error(self.scenario, failure)
             finally:
                 with self.signals.defer_signals():  # A signal here would leave the folder without a summary.
                     self._report_changed_inputs()
@@ -265,8 +271,8 @@ class RunSession:
             requested, self.device = self.device, grid.get_device_name()
             if requested != "cpu":
                 self._check_versions_against_checkpoint(["device"])
-            reported = list_reported_metrics(*self.experiment.list_features_and_metric_names())
-            self.csv = csv = RoundsCsv(self.folder.path / ROUNDS_FILE, list_csv_columns(reported))
+            reported = list_reported_metrics(*self.experiment.list_used_features_and_metrics())
+            self.csv = csv = RoundsCsvWriter(self.folder.path / ROUNDS_FILE, list_csv_columns(reported))
             stack.callback(csv.close)
             overlap = None
             if isinstance(grid, WorkerPoolGrid):  # The driver is idle while the hosts train, so it can evaluate.
@@ -288,7 +294,7 @@ class RunSession:
                 callbacks=self.callbacks,
                 custom_metric_definitions=[metric for metric in map(find_metric, reported) if metric.of is not None],
             )
-            if isinstance(self.checkpoint_location, CheckpointURL) and isinstance(grid, WorkerPoolGrid):
+            if isinstance(self.checkpoint_location, RemoteCheckpointFolder) and isinstance(grid, WorkerPoolGrid):
                 # Hosts upload their own files, and their machines may lack the driver's credentials.
                 grid.call_nodes(
                     CHECK_ACCESS, {nodes[0]: (self.checkpoint_location.parent,) for nodes in grid.nodes_by_host}
@@ -393,17 +399,17 @@ class RunSession:
             self.recorder.discard_rounds_after(
                 self.run_id, max(round, self.previous_result.completed_rounds if self.previous_result else 0)
             )
-            loop.csv.truncate(round)
+            loop.csv.remove_rounds_after(round)
 
     def _save_checkpoint(self) -> None:
         """Write a checkpoint. The metrics up to its round are flushed to rounds.csv and the database first."""
         assert self.loop is not None
         self.recorder.flush()
-        self.loop.csv.sync()
+        self.loop.csv.flush_to_disk()
         round, grid = self.loop.last_round, self.loop.grid
 
-        def save_nodes(folder: Path | CheckpointURL) -> Digests:
-            if isinstance(folder, CheckpointURL):
+        def save_nodes(folder: Path | RemoteCheckpointFolder) -> Digests:
+            if isinstance(folder, RemoteCheckpointFolder):
                 upload_run_files(folder, self.folder.path, self.experiment.inputs)
             replies = grid.call_nodes("save", dict.fromkeys(range(grid.num_nodes), (folder, round)))
             return {
@@ -445,7 +451,7 @@ class RunSession:
         now = (
             round
             if round is not None
-            else (self.completed_rounds + 1 if self.loop and self.loop.has_starting_state else 0)
+            else (self.completed_rounds + 1 if self.loop and self.loop.is_training_state_loaded else 0)
         )
         self.num_notices += 1
         self.recorder.emit(
@@ -471,7 +477,7 @@ class RunSession:
         """Log a warning about the run's checkpoints or earlier results, and record it in the run's events."""
         self._log_message_as_run_event(text, kind="checkpoint")
 
-    def check_same_machine(self) -> None:
+    def check_machine_matches_checkpoint(self) -> None:
         """Warn if a resumed run uses other software or hardware than the process that wrote its checkpoint.
 
         GPUs are compared later, once the workers have started.
@@ -548,7 +554,9 @@ class RunSession:
         """Return how far an interrupted run got, and the command that resumes it."""
         completed = self.completed_rounds
         when = f"after round {completed} of {self.scenario.rounds}" if completed else "before the first round was done"
-        if self.previous_result is None or not self.previous_result.has_more_progress_than(completed, "interrupted"):
+        if self.previous_result is None or not self.previous_result.has_more_rounds_than_resumed_run(
+            completed, "interrupted"
+        ):
             effect = "continues the run" if self.scenario.strategy.resumable else "begins again at round 1"
             return f"{when}; fedsim resume {self.folder.path} {effect}"
         previous = f"{self.previous_result.summary['status']} after {self.previous_result.completed_rounds} rounds"
@@ -566,7 +574,7 @@ class RunSession:
         restores_backup = (
             holds_lock
             and self.previous_result is not None
-            and self.previous_result.has_more_progress_than(summary["rounds"], status)
+            and self.previous_result.has_more_rounds_than_resumed_run(summary["rounds"], status)
         )
         if restores_backup and self.previous_result is not None and self.start_event is not None:
             before = replace(self.scenario, rounds=self.previous_result.planned_rounds)
@@ -588,7 +596,7 @@ class RunSession:
                     self.store, self.start_event, unconfirmed_rounds, ended, rewrite_all=restores_backup
                 )
         if holds_lock:
-            remove_backup(path)
+            remove_results_backup(path)
         return summary
 
     def _write_results(self, summary: dict[str, Any]) -> tuple[dict[str, Any], list[RoundDone]]:

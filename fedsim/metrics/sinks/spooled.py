@@ -14,7 +14,7 @@ from pathlib import Path
 
 from fedsim.metrics.events import Event
 from fedsim.metrics.sinks.base import Sink
-from fedsim.metrics.spool import Spool
+from fedsim.metrics.spool import UndeliveredEventFile
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ class SpoolingSink(Sink):
     """
 
     def __init__(self, spool: str | Path, address: str) -> None:
-        self._spool = Spool(spool, address)
+        self._spool = UndeliveredEventFile(spool, address)
         self._address = address
         self._pending: list[Event] = []
         self._retry_at = 0.0
@@ -132,7 +132,7 @@ class SpoolingSink(Sink):
         folders = {own.parent.parent, receiver or own.parent.parent}
         spools = {path for folder in folders for runs in ("*", "*/*") for path in folder.glob(f"{runs}/{own.name}")}
         for path in sorted(spools - {own}):
-            other = Spool(path)
+            other = UndeliveredEventFile(path)
             try:
                 if other.read_target_address() == self._address:
                     other.deliver_buffered_events(write)

@@ -81,7 +81,7 @@ class AdapterLayout:
         return np.repeat([name not in factors for name in self.layout.names], self.layout.sizes)
 
     @cached_property
-    def corrected_base_weight_shapes(self) -> tuple[tuple[int, ...], ...]:
+    def fedex_corrected_weight_shapes(self) -> tuple[tuple[int, ...], ...]:
         """The shapes of the pretrained weight matrices that the server corrects under FedEx-LoRA. Empty otherwise."""
         named = zip(self.layout.buffers.names, self.layout.buffers.shapes, strict=True)
         return tuple(shape for name, shape in named if name.endswith(RESIDUAL_BUFFER_NAME))
@@ -108,7 +108,7 @@ class AdapterLayout:
         for layer in self.layer_names:
             yield tensors[layer + get_factor_name_suffix("B")], tensors[layer + get_factor_name_suffix("A")]
 
-    def iterate_base_weight_residuals(self, params: Array) -> Iterator[Array]:
+    def iterate_fedex_weight_corrections(self, params: Array) -> Iterator[Array]:
         """Yield, for each LoRA layer, the sum of the corrections that FedEx-LoRA has made to its pretrained weight.
 
         Each matrix is a view into the flat parameter vector `params`.
@@ -118,11 +118,11 @@ class AdapterLayout:
         )
         return (buffers[f"{layer}.base_layer.{RESIDUAL_BUFFER_NAME}"] for layer in self.layer_names)
 
-    def count_residual_download_bytes(self, ranks: Array) -> int:
+    def count_fedex_download_bytes(self, ranks: Array) -> int:
         """Return the bytes that clients download to receive FedEx-LoRA's changes to the pretrained weights.
 
         Each change is a low-rank matrix. For each client, `ranks` holds the sum of the ranks of the changes that the
         client has not yet received. For each layer, a client downloads either the factors of these changes or their sum
         as one dense matrix, whichever is smaller.
         """
-        return 4 * sum(int(np.minimum(m * n, (m + n) * ranks).sum()) for m, n in self.corrected_base_weight_shapes)
+        return 4 * sum(int(np.minimum(m * n, (m + n) * ranks).sum()) for m, n in self.fedex_corrected_weight_shapes)

@@ -35,7 +35,7 @@ def sum_matrix_products(left: Vector, right: Vector) -> Vector:
     return matmul_reproducibly(*_concatenate_low_rank_factors(left, right))
 
 
-def compute_squared_norm_of_sum(left: Vector, right: Vector) -> float:
+def compute_squared_norm_of_product_sum(left: Vector, right: Vector) -> float:
     """Return the squared Frobenius norm of the sum of all matrix products `left[i] @ right[i]`.
 
     If the total rank is low, the norm is computed from the factors, without forming the sum.
@@ -44,11 +44,11 @@ def compute_squared_norm_of_sum(left: Vector, right: Vector) -> float:
     (m, rank), n = wide.shape, tall.shape[1]
     if rank * (m + n) < m * n:
         # Rounding can make the result negative. `maximum` keeps NaN, unlike `max`.
-        return float(np.maximum(compute_squared_norms(wide[None], tall[None])[0], 0.0))
+        return float(np.maximum(compute_squared_norms_of_products(wide[None], tall[None])[0], 0.0))
     return float((matmul_reproducibly(wide, tall) ** 2).sum())
 
 
-def compute_squared_norms(left: Vector, right: Vector) -> Vector:
+def compute_squared_norms_of_products(left: Vector, right: Vector) -> Vector:
     """Return the squared Frobenius norm of each matrix product `left[i] @ right[i]`, without forming the products."""
     norms: Vector = (
         matmul_reproducibly(left.swapaxes(1, 2), left) * matmul_reproducibly(right, right.swapaxes(1, 2))
@@ -56,7 +56,7 @@ def compute_squared_norms(left: Vector, right: Vector) -> Vector:
     return norms
 
 
-def compute_inner_products(left: Vector, right: Vector, *, crossed: bool = False) -> Vector:
+def compute_low_rank_inner_products(left: Vector, right: Vector, *, crossed: bool = False) -> Vector:
     """Return the Frobenius inner products between all pairs of the low-rank matrices `left[i] @ right[i]`.
 
     `left` and `right` are stacks of low-rank factors, such as each client's LoRA factors B and A. The result is a

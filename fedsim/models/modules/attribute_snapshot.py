@@ -8,13 +8,13 @@ from typing import Any
 from torch import nn
 from torch.jit import ScriptModule
 
-from fedsim.plugins.object_state import fingerprint_state, is_builtin_or_numeric_object, is_instance_of_user_class
+from fedsim.plugins.object_state import hash_variables, is_builtin_or_numeric_object, is_instance_of_user_class
 
 BUILTIN_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 """The attributes of every module: `training`, and the dictionaries of its tensors, submodules and hooks."""
 
 
-class AttributeSnapshot:
+class ModuleAttributeSnapshot:
     """A snapshot of the Python attributes of a PyTorch module and its submodules, to undo later changes to them.
 
     The snapshot copies plain data and instances of user classes. It only stores references to tensors, submodules,
@@ -52,7 +52,7 @@ class AttributeSnapshot:
             for n, v in attributes.items()
             if n not in BUILTIN_MODULE_ATTRIBUTES and (is_builtin_or_numeric_object(v) or is_instance_of_user_class(v))
         }
-        return fingerprint_state(mutable, self._by_identity)
+        return hash_variables(mutable, self._by_identity)
 
     def _copy_attributes(self, attributes: dict[str, Any]) -> dict[str, Any]:
         digests = self._hash_mutable_attributes(attributes)

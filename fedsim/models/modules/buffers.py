@@ -21,7 +21,7 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from fedsim.core import Buffers, ScenarioError
 from fedsim.models.lora.factors import RESIDUAL_BUFFER_NAME
-from fedsim.models.modules.attribute_snapshot import AttributeSnapshot
+from fedsim.models.modules.attribute_snapshot import ModuleAttributeSnapshot
 from fedsim.models.modules.tensor_snapshot import are_tensors_equal, restoring_module_tensors
 
 DIRECTLY_STORED_DTYPES = (torch.float32, torch.float16, torch.bfloat16)
@@ -63,7 +63,7 @@ def mark_constant_buffers(module: nn.Module, mode: str, x: Tensor) -> None:
     ]
     if not candidates:
         return
-    attributes = AttributeSnapshot(module)
+    attributes = ModuleAttributeSnapshot(module)
     with restoring_module_tensors(module), torch.no_grad():
         with suppress(Exception):  # A later check on real examples reports a forward pass that fails.
             module(x)

@@ -14,7 +14,7 @@ from fedsim.core import ScenarioError
 from fedsim.models.lora.factors import RESIDUAL_BUFFER_NAME
 
 
-def enable_checkpointing(module: nn.Module) -> None:
+def enable_gradient_checkpointing(module: nn.Module) -> None:
     """Turn on gradient checkpointing, so that a module recomputes its activations. Its gradients do not change.
 
     A Hugging Face model uses the implementation in transformers. Any other module is checkpointed block by block. A

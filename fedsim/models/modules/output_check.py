@@ -11,8 +11,8 @@ from fedsim.core import ScenarioError
 from fedsim.models.config import Model
 from fedsim.models.modules.attribute_snapshot import BUILTIN_MODULE_ATTRIBUTES
 from fedsim.plugins.extension_point import PluginConfig
-from fedsim.plugins.object_state import find_changed_variable_names, fingerprint_state, hash_module_variables
-from fedsim.plugins.reference import locate_definition
+from fedsim.plugins.object_state import find_changed_variable_names, hash_module_variables, hash_variables
+from fedsim.plugins.reference import find_definition_file_and_line
 from fedsim.task import Loss
 
 
@@ -24,7 +24,7 @@ def format_model_name(config: Model, module: nn.Module) -> str:
         return f"{config.name} ({config.plugin_ref.location})"
     forward = type(module).forward
     is_user_code = not forward.__module__.startswith("torch.")
-    return f"{config.name} ({(is_user_code and locate_definition(forward)) or config.plugin_ref.location})"
+    return f"{config.name} ({(is_user_code and find_definition_file_and_line(forward)) or config.plugin_ref.location})"
 
 
 def check_model_output(output: Any, model_name: str) -> Tensor:
@@ -54,7 +54,7 @@ def hash_module_attributes(module: nn.Module) -> dict[str, bytes]:
     for path, part in module.named_modules():
         attributes = {name: value for name, value in vars(part).items() if name not in BUILTIN_MODULE_ATTRIBUTES}
         hashes |= {
-            f"self.{path}{path and '.'}{name}": digest for name, digest in fingerprint_state(attributes, known).items()
+            f"self.{path}{path and '.'}{name}": digest for name, digest in hash_variables(attributes, known).items()
         }
     for part in {type(part): part for part in module.modules()}.values():
         hashes |= hash_module_variables(part)
@@ -64,7 +64,7 @@ def hash_module_attributes(module: nn.Module) -> dict[str, bytes]:
 def hash_frozen_tensors(module: nn.Module) -> dict[str, bytes]:
     """Return hashes, by name, of a module's frozen parameters and buffers."""
     frozen = {name: value for name, value in module.named_parameters() if not value.requires_grad}
-    return fingerprint_state(frozen | dict(module.named_buffers()))
+    return hash_variables(frozen | dict(module.named_buffers()))
 
 
 def reject_stateful_loss(loss: Loss, before: dict[str, bytes]) -> None:

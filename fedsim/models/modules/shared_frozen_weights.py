@@ -71,7 +71,7 @@ def share_frozen_parameters(
     except OSError:  # Sharing only saves memory, so a limit on files or mappings does not stop the run.
         return {}
     weakref.finalize(module, lambda _: None, segment)  # The segment stays open for as long as the module lives.
-    shared = {name: segment.get_tensor(name, device or torch.device("cpu")) for name in names}
+    shared = {name: segment.get_frozen_parameter(name, device or torch.device("cpu")) for name in names}
     for name, value in shared.items():
         frozen[name].data = value if private is None else private[name]
     release_freed_memory()  # Otherwise each process would keep the pages of its own copy.
@@ -105,7 +105,7 @@ class SharedMemorySegment:
             for name, (dtype, shape) in self._types.items()
         }
 
-    def get_tensor(self, name: str, device: torch.device) -> Tensor:
+    def get_frozen_parameter(self, name: str, device: torch.device) -> Tensor:
         """Return a frozen parameter from shared memory, on `device`. Each process copies it to a device only once."""
         copies = self._copies.setdefault(str(device), {})
         if name not in copies:
@@ -116,7 +116,7 @@ class SharedMemorySegment:
         """Return the names of the given parameters whose bytes equal those in this shared memory segment."""
         return [name for name, value in frozen.items() if are_tensors_bitwise_equal(value, self._copies["cpu"][name])]
 
-    def announce_to_other_processes(self, folder: Path) -> None:
+    def register_for_other_processes(self, folder: Path) -> None:
         """Create the marker file through which other processes find this shared memory segment."""
         marker = folder / f"{self.key}.{os.getpid()}.{self._file}"
         marker.touch()
@@ -173,7 +173,7 @@ def _find_or_create_shared_memory(frozen: Mapping[str, Tensor]) -> tuple[SharedM
         else:
             segment, names = SharedMemorySegment(_write_weights_to_memory_file(key, frozen), key, frozen), [*frozen]
         if folder is not None and segment not in _segments:
-            segment.announce_to_other_processes(folder)
+            segment.register_for_other_processes(folder)
         _segments.add(segment)
     return segment, names
 

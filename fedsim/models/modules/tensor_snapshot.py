@@ -48,7 +48,7 @@ def are_tensors_equal(one: Tensor, other: Tensor) -> bool:
     return bool(((one == other) | ((one != one) & (other != other))).all())
 
 
-def perturb_weights(weights: Sequence[Tensor]) -> None:
+def add_noise_to_weights(weights: Sequence[Tensor]) -> None:
     """Add small, reproducible noise to a model's weights in place, to prepare for a test of its gradients.
 
     Without the noise, a layer that starts at zero would make the gradients of earlier layers zero.

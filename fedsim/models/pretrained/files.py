@@ -38,7 +38,7 @@ class ModelFiles:
         return all((self.folder / name).is_file() for name in self.files)
 
 
-def is_folder_path(path: str, folder: str) -> bool:
+def is_local_model_folder(path: str, folder: str) -> bool:
     """Return whether a pretrained model's `path` is a local folder, and not a Hugging Face name like `owner/model`."""
     return (
         path.startswith((".", "/", "~"))
@@ -74,7 +74,7 @@ def find_model_files(path: str, folder: str, revision: str | None, *, with_code:
     ------
     ScenarioError : there is no such model, or it cannot be downloaded.
     """
-    if not is_folder_path(path, folder):
+    if not is_local_model_folder(path, folder):
         return _download_from_hub(path, revision, with_code)
     directory = resolve_path(path, folder).absolute()
     for problem in check_model_folder(directory):

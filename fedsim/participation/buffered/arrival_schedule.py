@@ -73,7 +73,7 @@ class ServerStep:
         return Cohort(self.number, list_client_ids_of_jobs(self.buffer), delays=self.number - 1 - versions)
 
 
-class ArrivalSchedule(Protocol):
+class UpdateArrivalSchedule(Protocol):
     """Which client updates arrive at an asynchronous server in each of its aggregation steps, and when.
 
     The schedule does not depend on the model's parameters or on the number of rounds.
@@ -104,7 +104,7 @@ def add_server_step_to_schedule_hash(running: ScheduleHash, step: ServerStep) ->
     running.add_encoded_round(np.array(numbers, "<i8").tobytes())
 
 
-def hash_arrival_schedule(schedule: ArrivalSchedule, rounds: int) -> ScheduleHash:
+def hash_arrival_schedule(schedule: UpdateArrivalSchedule, rounds: int) -> ScheduleHash:
     """Return a running hash of the client arrivals in the first `rounds` steps of an asynchronous server."""
     running = ScheduleHash(schedule.num_clients)
     for step in islice(schedule.steps(), rounds):
@@ -112,7 +112,7 @@ def hash_arrival_schedule(schedule: ArrivalSchedule, rounds: int) -> ScheduleHas
     return running
 
 
-class ScheduleCursor:
+class AsyncServerStepCursor:
     """Iterates over an asynchronous server's schedule and tracks the training jobs that are still running.
 
     Moving backward replays the schedule from its start.
@@ -123,7 +123,7 @@ class ScheduleCursor:
     previous_step_time_s : the simulated time of the step before the current one.
     """
 
-    def __init__(self, schedule: ArrivalSchedule, max_staleness: int | None = None) -> None:
+    def __init__(self, schedule: UpdateArrivalSchedule, max_staleness: int | None = None) -> None:
         self._schedule, self._max_staleness = schedule, max_staleness
         self._restart_schedule()
 

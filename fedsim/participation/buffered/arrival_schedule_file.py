@@ -26,12 +26,12 @@ from fedsim.core import ScenarioError
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.participation.buffered.arrival_schedule import (
     DROP_REASONS,
-    ArrivalSchedule,
     ServerStep,
     TrainingJob,
+    UpdateArrivalSchedule,
     hash_arrival_schedule,
 )
-from fedsim.participation.buffered.recorded_schedule import RecordedSchedule
+from fedsim.participation.buffered.recorded_schedule import RecordedAsyncSchedule
 from fedsim.participation.schedules.file import write_npz_atomically
 
 ARRIVALS_FORMAT = VersionedFormat("schedule of arrivals")
@@ -39,7 +39,7 @@ COLUMNS = (*TrainingJob._fields, "step", "used")
 TIME_COLUMNS = ("start_s", "end_s", "step_s")
 
 
-def write_arrival_schedule(path: str | Path, schedule: ArrivalSchedule, rounds: int) -> str:
+def write_arrival_schedule(path: str | Path, schedule: UpdateArrivalSchedule, rounds: int) -> str:
     """Write the first `rounds` steps of an asynchronous server's schedule to a file, and return their hash."""
     steps = tuple(islice(schedule.steps(), rounds))
     rows = [(job, step.number, 1) for step in steps for job in step.arrived]
@@ -52,13 +52,13 @@ def write_arrival_schedule(path: str | Path, schedule: ArrivalSchedule, rounds: 
         name: np.array([row[column] for row in table], np.float64 if name in TIME_COLUMNS else np.int64)
         for column, name in enumerate(COLUMNS)
     }
-    digest = hash_arrival_schedule(RecordedSchedule(schedule.num_clients, steps, str(path)), rounds).hexdigest()
+    digest = hash_arrival_schedule(RecordedAsyncSchedule(schedule.num_clients, steps, str(path)), rounds).hexdigest()
     arrays |= {"step_s": np.array([step.time_s for step in steps]), "clients": np.int64(schedule.num_clients)}
     write_npz_atomically(Path(path), arrays | {"hash": np.str_(digest), KEY: np.int64(ARRIVALS_FORMAT.version)})
     return digest
 
 
-def read_arrival_schedule(path: Path, num_clients: int) -> RecordedSchedule:
+def read_arrival_schedule(path: Path, num_clients: int) -> RecordedAsyncSchedule:
     """Read an asynchronous server's schedule from a file. Raise ScenarioError if it is unreadable or invalid."""
     try:
         with zipfile.ZipFile(path) as archive:
@@ -71,7 +71,7 @@ def read_arrival_schedule(path: Path, num_clients: int) -> RecordedSchedule:
             raise ScenarioError(
                 f"{path}: was written for {int(arrays['clients'])} clients, but the scenario has {num_clients}"
             )
-        schedule = RecordedSchedule(num_clients, _build_server_steps(arrays, num_clients), "server.file")
+        schedule = RecordedAsyncSchedule(num_clients, _build_server_steps(arrays, num_clients), "server.file")
         if hash_arrival_schedule(schedule, len(schedule.recorded_steps)).hexdigest() != str(arrays["hash"]):
             raise ValueError("the recorded client arrivals do not match the hash stored in the file")
     except OSError as error:

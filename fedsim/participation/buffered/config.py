@@ -53,7 +53,7 @@ class BufferedServer:
     is relative to the scenario file."""
 
     @property
-    def has_simulated_arrivals(self) -> bool:
+    def simulates_update_arrival_times(self) -> bool:
         """Whether the arrival times of client updates are simulated from device speeds and availability.
 
         Otherwise, the asynchronous server replays them from a list or a file.
@@ -65,7 +65,7 @@ class BufferedServer:
         if self.arrivals is not None and self.file is not None:
             yield "file", "cannot be combined with `arrivals`; remove one of them"
         if (
-            self.has_simulated_arrivals
+            self.simulates_update_arrival_times
             and self.refill == "step"
             and (self.buffer or 1) > (self.concurrency or float("inf"))
         ):
@@ -84,10 +84,10 @@ class BufferedServer:
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for server options that conflict with the client count, and for invalid files."""
         num_clients = world.num_clients
-        if self.has_simulated_arrivals and (self.concurrency or 0) > num_clients:
+        if self.simulates_update_arrival_times and (self.concurrency or 0) > num_clients:
             yield "concurrency", f"must not exceed the number of clients ({num_clients}), got {self.concurrency}"
         if (
-            self.has_simulated_arrivals
+            self.simulates_update_arrival_times
             and self.refill == "step"
             and self.concurrency is None
             and (self.buffer or 1) > num_clients

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedsim.core.contracts import Ids, Vector
-from fedsim.participation.buffered.statistics import ArrivalStatistics
+from fedsim.participation.buffered.statistics import UpdateArrivalStatistics
 from fedsim.participation.schedules.plots import (
     BLUE,
     GREEN,
@@ -31,19 +31,19 @@ MAX_SCATTER_POINTS = 5000
 
 
 def write_arrival_plots(
-    folder: Path, title: str, stats: ArrivalStatistics, target: Vector, effective: Vector | None
+    folder: Path, title: str, stats: UpdateArrivalStatistics, target: Vector, effective: Vector | None
 ) -> list[Path]:
     """Save the plots of an asynchronous schedule, separately and together as participation.png. Return the paths."""
     panels: dict[str, Callable[[Axes], None]] = {
-        "schedule": partial(draw_job_timeline, stats=stats),
+        "schedule": partial(draw_client_training_timeline, stats=stats),
         "staleness": partial(draw_staleness, histogram=stats.staleness_histogram),
-        "weights": partial(draw_client_weights, stats=stats, target=target, effective=effective),
+        "weights": partial(draw_aggregation_weight_by_speed, stats=stats, target=target, effective=effective),
     }
     layout = [["schedule", "schedule"], ["staleness", "weights"]]
     return save_plots_and_overview_grid(folder, title, panels, layout, height=8.4, height_ratios=[1.25, 1.0])
 
 
-def draw_job_timeline(axes: Axes, stats: ArrivalStatistics) -> None:
+def draw_client_training_timeline(axes: Axes, stats: UpdateArrivalStatistics) -> None:
     """Plot the first client training jobs of an asynchronous run as bars on a time axis.
 
     The color shows the staleness of each job's update. The fastest clients are on top.
@@ -113,7 +113,9 @@ def draw_staleness(axes: Axes, histogram: Ids) -> None:
     add_horizontal_grid(axes)
 
 
-def draw_client_weights(axes: Axes, stats: ArrivalStatistics, target: Vector, effective: Vector | None) -> None:
+def draw_aggregation_weight_by_speed(
+    axes: Axes, stats: UpdateArrivalStatistics, target: Vector, effective: Vector | None
+) -> None:
     """Plot how much fast and slow clients influence the global model in an asynchronous run.
 
     The x-axis is each client's seconds per update. The y-axis shows its share of the updates and its aggregation

@@ -12,7 +12,7 @@ from fedsim.participation.buffered.arrival_schedule import ServerStep, TrainingJ
 
 
 @dataclass(frozen=True, eq=False)
-class RecordedSchedule:
+class RecordedAsyncSchedule:
     """A fixed list of the aggregation steps of an asynchronous server, which is replayed instead of simulated.
 
     `scenario_key` names the setting that supplied the list, for error messages.
@@ -32,7 +32,7 @@ class RecordedSchedule:
             f"rounds: must not exceed the {len(self.recorded_steps)} server steps of {self.scenario_key}"
         )
 
-    def drop_stale_updates(self, max_staleness: int | None) -> RecordedSchedule:
+    def drop_stale_updates(self, max_staleness: int | None) -> RecordedAsyncSchedule:
         """Return a copy of the schedule in which updates older than `max_staleness` are dropped.
 
         The number and the times of the server steps do not change.
@@ -51,7 +51,7 @@ class RecordedSchedule:
 
 def build_schedule_from_arrival_list(
     arrivals: Sequence[Sequence[tuple[int, int]]], durations: Vector
-) -> RecordedSchedule:
+) -> RecordedAsyncSchedule:
     """Build an asynchronous server's schedule from the (client, model version) pairs in `server.arrivals`.
 
     A pair says that the client trains from that version of the global model, starting as soon as the version exists.
@@ -79,4 +79,4 @@ def build_schedule_from_arrival_list(
             dispatched[version].append(job)
             arrived[step].append(job)
     steps = (ServerStep(k + 1, times[k + 1], tuple(dispatched[k]), tuple(arrived[k])) for k in range(len(arrivals)))
-    return RecordedSchedule(len(durations), tuple(steps), "server.arrivals")
+    return RecordedAsyncSchedule(len(durations), tuple(steps), "server.arrivals")

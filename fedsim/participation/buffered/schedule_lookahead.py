@@ -10,24 +10,24 @@ from itertools import cycle
 import numpy as np
 
 from fedsim.core.contracts import Cohort, Ids
-from fedsim.participation.buffered.arrival_schedule import ArrivalSchedule, ScheduleCursor, ServerStep
-from fedsim.participation.buffered.recorded_schedule import RecordedSchedule
+from fedsim.participation.buffered.arrival_schedule import AsyncServerStepCursor, ServerStep, UpdateArrivalSchedule
+from fedsim.participation.buffered.recorded_schedule import RecordedAsyncSchedule
 
 
-class UpcomingCohortSampler:
+class AsyncCohortLookahead:
     """Provides sample cohorts of an asynchronous server by looking ahead at the next steps of its schedule.
 
     The schedule lists which clients' updates the server aggregates in each step, and these clients form one cohort. A
     finite schedule restarts from its first step when it ends.
     """
 
-    def __init__(self, schedule: ArrivalSchedule, count: int) -> None:
+    def __init__(self, schedule: UpdateArrivalSchedule, count: int) -> None:
         self._schedule, self._count = schedule, count
         self._restart_schedule()
 
     def _restart_schedule(self) -> None:
         schedule = self._schedule
-        finite = schedule.recorded_steps if isinstance(schedule, RecordedSchedule) else None
+        finite = schedule.recorded_steps if isinstance(schedule, RecordedAsyncSchedule) else None
         self._steps: Iterator[ServerStep] = schedule.steps() if finite is None else cycle(finite)
         self._window: deque[ServerStep] = deque(maxlen=self._count)
         self._num_steps_read = 0
@@ -48,7 +48,7 @@ class UpcomingCohortSampler:
 
 
 @dataclass(frozen=True)
-class ArrivalSummary:
+class AsyncScheduleSummary:
     """Buffer sizes, peak resource needs and duration of an asynchronous server's schedule.
 
     Attributes
@@ -65,15 +65,17 @@ class ArrivalSummary:
     time_s: float
 
 
-def summarize_arrivals(schedule: ArrivalSchedule, steps: int, max_staleness: int | None) -> ArrivalSummary:
+def summarize_async_schedule(
+    schedule: UpdateArrivalSchedule, steps: int, max_staleness: int | None
+) -> AsyncScheduleSummary:
     """Summarize the first `steps` aggregation steps of an asynchronous server.
 
     The summary holds the number of updates per step, the peak numbers of model versions and training jobs in use, and
     the simulated duration.
     """
-    cursor, sizes, versions, jobs = ScheduleCursor(schedule, max_staleness), [], 1, 0
+    cursor, sizes, versions, jobs = AsyncServerStepCursor(schedule, max_staleness), [], 1, 0
     for number in range(1, steps + 1):
         versions = max(versions, len(cursor.model_versions_in_training) + 1)  # Add one for the current model.
         sizes.append(len(cursor.move_to_server_step(number).arrived))
         jobs = max(jobs, len(cursor.in_flight) + sizes[-1])
-    return ArrivalSummary(np.array(sizes, np.int64), versions, jobs, cursor.move_to_server_step(steps).time_s)
+    return AsyncScheduleSummary(np.array(sizes, np.int64), versions, jobs, cursor.move_to_server_step(steps).time_s)

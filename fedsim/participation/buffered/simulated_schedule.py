@@ -37,7 +37,7 @@ MAX_EVENTS_WITHOUT_UPDATE = 100_000
 
 
 @dataclass(frozen=True, eq=False)
-class SimulatedSchedule:
+class SimulatedAsyncSchedule:
     """An endless schedule for an asynchronous server, simulated from the clients' speeds and availability.
 
     Attributes
@@ -113,7 +113,7 @@ class _IdleClientPool:
 class _AsyncServerSimulation:
     """A discrete-event simulation of clients that train concurrently and send updates to an asynchronous server."""
 
-    def __init__(self, schedule: SimulatedSchedule) -> None:
+    def __init__(self, schedule: SimulatedAsyncSchedule) -> None:
         self._schedule, self._server = schedule, schedule.server
         self._idle = _IdleClientPool(schedule.process)
         self._draws = _draw_training_job_random_values(schedule.clock, schedule.faults)

@@ -8,8 +8,8 @@ from functools import cached_property
 import numpy as np
 
 from fedsim.participation.buffered.arrival_schedule import (
-    ArrivalSchedule,
-    ScheduleCursor,
+    AsyncServerStepCursor,
+    UpdateArrivalSchedule,
     add_server_step_to_schedule_hash,
     hash_arrival_schedule,
     list_client_ids_of_jobs,
@@ -19,16 +19,16 @@ from fedsim.participation.simulator import ParticipationSimulator, RoundAttendan
 
 
 @dataclass(kw_only=True)
-class BufferedParticipationSimulator(ParticipationSimulator):
+class AsyncParticipationSimulator(ParticipationSimulator):
     """Provides the participants of each step of an asynchronous server. A client can appear twice in one step."""
 
-    schedule: ArrivalSchedule
+    schedule: UpdateArrivalSchedule
     max_staleness: int | None = None
 
     @cached_property
-    def cursor(self) -> ScheduleCursor:
+    def cursor(self) -> AsyncServerStepCursor:
         """The current position in an asynchronous server's schedule, including the clients that are still training."""
-        return ScheduleCursor(self.schedule, self.max_staleness)
+        return AsyncServerStepCursor(self.schedule, self.max_staleness)
 
     def compute_round_attendance(self, round: int) -> RoundAttendance:
         """Return the clients that started training since the previous server step, and those that finished."""

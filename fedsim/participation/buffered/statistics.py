@@ -16,7 +16,7 @@ NUM_JOBS_TO_PLOT = 400
 
 
 @dataclass(frozen=True)
-class ArrivalStatistics:
+class UpdateArrivalStatistics:
     """Counts of client updates, training time and staleness over the steps of an asynchronous server.
 
     Attributes
@@ -37,7 +37,7 @@ class ArrivalStatistics:
     first_steps: tuple[ServerStep, ...]
 
 
-def compute_arrival_statistics(steps: Iterable[ServerStep], num_clients: int) -> ArrivalStatistics:
+def compute_arrival_statistics(steps: Iterable[ServerStep], num_clients: int) -> UpdateArrivalStatistics:
     """Count the client updates, training time and staleness over one or more asynchronous server steps."""
     arrivals, busy_s, staleness = np.zeros(num_clients, np.int64), np.zeros(num_clients), np.zeros(1, np.int64)
     first: list[ServerStep] = []
@@ -52,7 +52,7 @@ def compute_arrival_statistics(steps: Iterable[ServerStep], num_clients: int) ->
         if jobs < NUM_JOBS_TO_PLOT:
             first.append(step)
         dropped, jobs = dropped + len(step.dropped), jobs + len(step.arrived) + len(step.dropped)
-    return ArrivalStatistics(step.number, step.time_s, arrivals, busy_s, staleness, dropped, tuple(first))
+    return UpdateArrivalStatistics(step.number, step.time_s, arrivals, busy_s, staleness, dropped, tuple(first))
 
 
 def summarize_staleness(histogram: Ids) -> dict[str, Any]:
@@ -70,7 +70,9 @@ def summarize_staleness(histogram: Ids) -> dict[str, Any]:
     return {"mean": mean, "percentiles": np.searchsorted(np.cumsum(histogram), ranks).tolist()}
 
 
-def arrival_statistics_to_dict(stats: ArrivalStatistics, target: Vector, effective: Vector | None) -> dict[str, Any]:
+def arrival_statistics_to_dict(
+    stats: UpdateArrivalStatistics, target: Vector, effective: Vector | None
+) -> dict[str, Any]:
     """Return the statistics of an asynchronous schedule as a dict for participation.json.
 
     `target` holds each client's weight in the objective, and `effective` the weight that its updates actually get.
@@ -90,7 +92,7 @@ def arrival_statistics_to_dict(stats: ArrivalStatistics, target: Vector, effecti
     }
 
 
-def build_arrival_totals_table(summary: dict[str, Any]) -> list[tuple[str, str]]:
+def build_async_statistics_table(summary: dict[str, Any]) -> list[tuple[str, str]]:
     """Format the statistics of an asynchronous schedule as table rows of (quantity, value)."""
     rows = [
         ("simulated time (s)", f"{summary['virtual_s']:,.6g}"),
@@ -108,7 +110,7 @@ def build_arrival_totals_table(summary: dict[str, Any]) -> list[tuple[str, str]]
 
 
 def build_client_speed_table(
-    stats: ArrivalStatistics, target: Vector, effective: Vector | None, max_rows: int = 10
+    stats: UpdateArrivalStatistics, target: Vector, effective: Vector | None, max_rows: int = 10
 ) -> list[tuple[str, ...]]:
     """Return table rows with the update counts and weights of the clients, fastest clients first.
 

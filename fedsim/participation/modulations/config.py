@@ -72,7 +72,9 @@ class Modulation(ABC):
             total = f"{len(never)} of {len(probabilities)} clients could never participate"
             yield "modulate.cutoff", f"{example}, and {total}; lower the cutoff, or raise the probabilities"
 
-    def apply_to(self, process: ParticipationProcess, world: EnvironmentInfo) -> TimeVaryingProcess:
+    def wrap_participation_process(
+        self, process: ParticipationProcess, world: EnvironmentInfo
+    ) -> TimeVaryingParticipation:
         """Wrap a participation process so that its participation probabilities vary over time.
 
         Raises
@@ -81,11 +83,11 @@ class Modulation(ABC):
         """
         for key, message in self.find_probability_problems(process.probabilities):
             raise ScenarioError(f"participation.{key}: {message}")
-        return TimeVaryingProcess(world.seed, process, self)
+        return TimeVaryingParticipation(world.seed, process, self)
 
 
 @dataclass(frozen=True, eq=False)
-class TimeVaryingProcess:
+class TimeVaryingParticipation:
     """Makes participation vary over time by dropping clients at random from the cohorts of another process.
 
     If client i should have the probability p_i(t) <= p_i in round t, it is kept with probability p_i(t) / p_i. This
@@ -123,7 +125,9 @@ class TimeVaryingProcess:
         It is the common period of the underlying participation process and of the pattern, such as a sine wave, that
         scales its probabilities.
         """
-        return periodicity.compute_common_period([periodicity.get_period(self.inner), self.modulation.period])
+        return periodicity.compute_common_period(
+            [periodicity.get_participation_period(self.inner), self.modulation.period]
+        )
 
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it is unknown."""
@@ -148,6 +152,6 @@ class TimeVaryingProcess:
             return None
         closed_form = self.modulation.compute_mean_probabilities(self._unmodulated_probabilities)
         independent = periodicity.are_periodic_patterns_uncorrelated(
-            [periodicity.get_period(self.inner), self.modulation.period]
+            [periodicity.get_participation_period(self.inner), self.modulation.period]
         )
         return closed_form if independent else periodicity.compute_mean_probabilities(self, closed_form)

@@ -13,12 +13,12 @@ from annotated_types import MinLen
 from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import periodicity
-from fedsim.participation.config import Participation, build_nested_process_environment, prefix_error_keys
+from fedsim.participation.config import Participation, build_nested_process_environment, prefix_error_keys_with_section
 from fedsim.participation.processes import AnyParticipation
 
 
 @dataclass(frozen=True)
-class IntersectionProcess:
+class CohortIntersectionProcess:
     """A participation process that includes a client only if each of several independent processes includes it."""
 
     num_clients: int
@@ -36,7 +36,7 @@ class IntersectionProcess:
     @property
     def period(self) -> int | None:
         """The common period of the combined participation processes in rounds, or None if a period is unknown."""
-        return periodicity.compute_common_period([periodicity.get_period(part) for part in self.parts])
+        return periodicity.compute_common_period([periodicity.get_participation_period(part) for part in self.parts])
 
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it is unknown."""
@@ -50,14 +50,18 @@ class IntersectionProcess:
         share a factor can be correlated, so the probability is then averaged round by round over their common period.
         The result is None if that would take too long.
         """
-        if periodicity.are_periodic_patterns_uncorrelated([periodicity.get_period(part) for part in self.parts]):
+        if periodicity.are_periodic_patterns_uncorrelated(
+            [periodicity.get_participation_period(part) for part in self.parts]
+        ):
             return _multiply_known_probabilities([part.probabilities for part in self.parts])
-        varying = tuple(part for part in self.parts if periodicity.get_period(part) != 1)
+        varying = tuple(part for part in self.parts if periodicity.get_participation_period(part) != 1)
         closed_form = _multiply_known_probabilities([part.probabilities for part in varying])
-        constant = [part.probabilities for part in self.parts if periodicity.get_period(part) == 1]
+        constant = [part.probabilities for part in self.parts if periodicity.get_participation_period(part) == 1]
         return _multiply_known_probabilities(
             [
-                periodicity.compute_mean_probabilities(IntersectionProcess(self.num_clients, varying), closed_form),
+                periodicity.compute_mean_probabilities(
+                    CohortIntersectionProcess(self.num_clients, varying), closed_form
+                ),
                 *constant,
             ]
         )
@@ -80,14 +84,14 @@ class AllOf(Participation):
     processes: Annotated[tuple[AnyParticipation, ...], MinLen(1)]
     """The participation processes to combine. Each one covers all clients."""
 
-    def build_unmodified_process(self, world: EnvironmentInfo) -> IntersectionProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> CohortIntersectionProcess:
         """Build the process that intersects the cohorts of the listed participation processes."""
         self.raise_if_invalid(world)
         parts = (
             config.process(inner)
             for config, inner in zip(self.processes, self.build_environment_per_process(world), strict=True)
         )
-        return IntersectionProcess(world.num_clients, tuple(parts))
+        return CohortIntersectionProcess(world.num_clients, tuple(parts))
 
     def build_environment_per_process(self, world: EnvironmentInfo) -> list[EnvironmentInfo]:
         """Return the run settings for each participation process listed under `all_of`.
@@ -101,12 +105,12 @@ class AllOf(Participation):
         if not self.processes:
             yield "processes", "needs at least one process to combine, such as `{kind: bernoulli, probabilities: 0.5}`"
         for k, config in enumerate(self.processes):
-            yield from prefix_error_keys(f"processes.{k}", config.find_problems())
+            yield from prefix_error_keys_with_section(f"processes.{k}", config.find_problems())
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if a participation process under `all_of` does not fit the number of clients."""
         for k, config in enumerate(self.processes):
-            yield from prefix_error_keys(f"processes.{k}", config.find_client_count_problems(world))
+            yield from prefix_error_keys_with_section(f"processes.{k}", config.find_client_count_problems(world))
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if a participation process under `all_of` never selects any client, and None otherwise."""

@@ -47,7 +47,7 @@ class CyclicProcess:
 
     def expected(self, round: int) -> Vector:
         """Return each client's participation probability in one round: 1 if it is available, and 0 otherwise."""
-        return periodicity.cohort_to_probabilities(self.cohort(round), self.num_clients)
+        return periodicity.cohort_to_indicator_vector(self.cohort(round), self.num_clients)
 
     @property
     def probabilities(self) -> Vector:

@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Le, MinLen
 from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import periodicity
-from fedsim.participation.config import Participation, build_nested_process_environment, prefix_error_keys
+from fedsim.participation.config import Participation, build_nested_process_environment, prefix_error_keys_with_section
 from fedsim.participation.processes import AnyParticipation
 
 
@@ -75,7 +75,7 @@ class ClientGroupsProcess:
 
         It is None if a group's period is unknown, or if a group joins late or leaves early.
         """
-        periods = [periodicity.get_period(part) for part in self.parts]
+        periods = [periodicity.get_participation_period(part) for part in self.parts]
         return periodicity.compute_common_period(periods) if self._are_all_groups_always_active else None
 
     def expected(self, round: int) -> Vector | None:
@@ -156,7 +156,7 @@ class Groups(Participation):
         for k, group in enumerate(self.groups):
             if group.leaves_at is not None and group.leaves_at <= group.joins_at:
                 yield f"groups.{k}.leaves_at", f"must come after joins_at ({group.joins_at}), got {group.leaves_at}"
-            yield from prefix_error_keys(f"groups.{k}.process", group.process.find_problems())
+            yield from prefix_error_keys_with_section(f"groups.{k}.process", group.process.find_problems())
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the groups and their processes do not match the number of clients."""
@@ -173,7 +173,7 @@ class Groups(Participation):
                     f"this group gets none of the {world.num_clients} clients; change the shares or sizes",
                 )
                 continue
-            yield from prefix_error_keys(
+            yield from prefix_error_keys_with_section(
                 f"groups.{k}.process",
                 group.process.find_client_count_problems(self.build_environment_per_group(world)[k]),
             )

@@ -17,7 +17,7 @@ from fedsim.participation.schedules.file import SavedSchedule, read_schedule
 
 
 @dataclass(frozen=True, eq=False)
-class ListedScheduleProcess:
+class CohortListReplayProcess:
     """Replays a list that gives the participants of each round, and starts again after its last round."""
 
     num_clients: int
@@ -30,7 +30,7 @@ class ListedScheduleProcess:
 
 
 @dataclass(frozen=True, eq=False)
-class ScheduleFileProcess:
+class CohortFileReplayProcess:
     """Replays the participants in a schedule file, and starts again after its last round. Rounds are read lazily."""
 
     saved: SavedSchedule
@@ -65,10 +65,10 @@ class Schedule(Participation):
             saved, problem = self._read_schedule_file(world)
             if saved is None:
                 raise ScenarioError(f"participation.file: {problem}")
-            return ScheduleFileProcess(saved)
+            return CohortFileReplayProcess(saved)
         self.raise_if_invalid(world)
         cohorts = self.cohorts or ()
-        return ListedScheduleProcess(world.num_clients, tuple(np.sort(np.array(c, dtype=np.int64)) for c in cohorts))
+        return CohortListReplayProcess(world.num_clients, tuple(np.sort(np.array(c, dtype=np.int64)) for c in cohorts))
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the list of participants is missing, is empty or repeats a client."""

@@ -15,7 +15,7 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import derive_rng_key
 from fedsim.participation import periodicity
 from fedsim.participation.client_selection import sample_clients
-from fedsim.participation.config import Participation, build_nested_process_environment, prefix_error_keys
+from fedsim.participation.config import Participation, build_nested_process_environment, prefix_error_keys_with_section
 from fedsim.participation.processes import AnyParticipation
 from fedsim.participation.processes.full import Full, FullParticipationProcess
 
@@ -27,7 +27,7 @@ FULL_PARTICIPATION = Full()
 
 
 @dataclass(eq=False)
-class MinSeparationProcess:
+class MinParticipationGapProcess:
     """Samples `size` available clients per round, with at least `rounds` rounds between a client's participations.
 
     The process stores the last round in which each client took part, so requesting rounds in increasing order is fast.
@@ -80,7 +80,7 @@ class MinSeparationProcess:
         if isinstance(self.inner, FullParticipationProcess):
             return self.rounds if self.size * self.rounds >= self.num_clients else 1
         may_stay_away = self.inner.probabilities is not None and (self.inner.probabilities < 1).all()
-        return 1 if periodicity.get_period(self.inner) == 1 and may_stay_away else None
+        return 1 if periodicity.get_participation_period(self.inner) == 1 and may_stay_away else None
 
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it is unknown.
@@ -92,7 +92,9 @@ class MinSeparationProcess:
         if self.period == 1:
             return self.probabilities
         return (
-            None if self.period is None else periodicity.cohort_to_probabilities(self.cohort(round), self.num_clients)
+            None
+            if self.period is None
+            else periodicity.cohort_to_indicator_vector(self.cohort(round), self.num_clients)
         )
 
     @cached_property
@@ -132,29 +134,29 @@ class Separation(Participation):
     of: AnyParticipation = FULL_PARTICIPATION
     """The participation process that decides which clients are available. By default, all clients are."""
 
-    def build_unmodified_process(self, world: EnvironmentInfo) -> MinSeparationProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> MinParticipationGapProcess:
         """Build the process that enforces a minimum number of rounds between two participations of a client."""
         self.raise_if_invalid(world)
         inner = self.of.process(build_nested_process_environment(world, 0))
         if isinstance(inner, FullParticipationProcess):
-            return MinSeparationProcess(world.seed, inner, self.rounds, self.size)
+            return MinParticipationGapProcess(world.seed, inner, self.rounds, self.size)
         other_seed = derive_rng_key(world.seed, "participation.separation.frequencies")
         # Keep the inner process, whose p_i may depend on the seed, and redraw only the selection.
-        estimator = MinSeparationProcess(other_seed, inner, self.rounds, self.size)
+        estimator = MinParticipationGapProcess(other_seed, inner, self.rounds, self.size)
         # A second instance of the inner process, because processes are fast only when rounds are requested in order.
-        return MinSeparationProcess(
+        return MinParticipationGapProcess(
             world.seed, self.of.process(build_nested_process_environment(world, 0)), self.rounds, self.size, estimator
         )
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the nested participation process for client availability is invalid."""
-        yield from prefix_error_keys("of", self.of.find_problems())
+        yield from prefix_error_keys_with_section("of", self.of.find_problems())
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the cohort size or availability options do not fit the number of clients."""
         if self.size > world.num_clients:
             yield "size", f"must not exceed the number of clients ({world.num_clients}), got {self.size}"
-        yield from prefix_error_keys(
+        yield from prefix_error_keys_with_section(
             "of", self.of.find_client_count_problems(build_nested_process_environment(world, 0))
         )
 

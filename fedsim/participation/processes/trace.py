@@ -20,7 +20,7 @@ from fedsim.tabular.numbers import DecimalMark
 
 
 @dataclass(frozen=True, eq=False)
-class TraceProcess:
+class AvailabilityTraceProcess:
     """Replays recorded time windows of client availability, sampled at the start of each round.
 
     Round r starts at the time t = offset_s + (r - 1) round_s. A client is available if t lies in one of its windows
@@ -91,7 +91,7 @@ class Trace(Participation):
     decimal: DecimalMark | None = field(default=None, metadata=ADDED_LATER)
     """The decimal separator in `file`. It is needed only if numbers such as 1,234 are ambiguous."""
 
-    def build_unmodified_process(self, world: EnvironmentInfo) -> TraceProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> AvailabilityTraceProcess:
         """Read the availability trace and build its process. Raise ScenarioError with the line of each invalid row."""
         path = resolve_path(self.file, world.folder)
         if fedscale.is_pickled(path):
@@ -125,12 +125,12 @@ class Trace(Participation):
 
     def _build_process(
         self, world: EnvironmentInfo, begin: float, length: float | Vector, owners: Ids, start: Vector, end: Vector
-    ) -> TraceProcess:
+    ) -> AvailabilityTraceProcess:
         owners, start, end = merge_availability_windows(owners, start, end)
         ids, first = np.unique(owners, return_index=True)
         bounds = np.append(first, len(owners)).astype(np.int64)
         clock = self.round_s, self.offset_s, begin, length, self.cycle
-        return TraceProcess(world.num_clients, *clock, ids, bounds, start, end)
+        return AvailabilityTraceProcess(world.num_clients, *clock, ids, bounds, start, end)
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for each error in the availability trace file."""

@@ -35,7 +35,7 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import create_generator
 from fedsim.graphs.graph import Graph
 from fedsim.graphs.topology import AnyTopology, EdgeList, Ring
-from fedsim.participation.config import Participation, prefix_error_keys
+from fedsim.participation.config import Participation, prefix_error_keys_with_section
 
 STEPS_PER_BLOCK = 1024
 """The number of random-walk steps whose random numbers are generated at once. The state before each such block is
@@ -117,9 +117,9 @@ class RandomWalkProcess:
 
     def cohort(self, round: int) -> Ids:
         """Return the IDs of the clients that the random walk visits in a round."""
-        return np.unique(self.get_visits_and_positions(round)[1])
+        return np.unique(self.get_visit_rates_and_walker_positions(round)[1])
 
-    def get_visits_and_positions(self, round: int) -> tuple[Vector, Ids]:
+    def get_visit_rates_and_walker_positions(self, round: int) -> tuple[Vector, Ids]:
         """Return the state of the random walks that select the participants, after a given round.
 
         The state consists of each client's share of all visits so far, and the current client of each walk. Round 0
@@ -195,7 +195,7 @@ class Walk(Participation):
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the client graph of the random walk is invalid or changes between rounds."""
-        yield from prefix_error_keys("topology", self.topology.find_problems())
+        yield from prefix_error_keys_with_section("topology", self.topology.find_problems())
         if self.topology.is_time_varying:
             text = f"a random walk needs a fixed graph, but {self.topology.kind} draws a new one in each round"
             yield "topology.kind", text
@@ -205,7 +205,7 @@ class Walk(Participation):
 
         For example, the graph of clients is disconnected, or there are more walkers (`tokens`) than clients.
         """
-        problems = [*prefix_error_keys("topology", self.topology.find_problems_in(world))]
+        problems = [*prefix_error_keys_with_section("topology", self.topology.find_problems_in(world))]
         yield from problems
         if self.tokens > world.num_clients:
             yield "tokens", f"must not exceed the number of clients ({world.num_clients}), got {self.tokens}"

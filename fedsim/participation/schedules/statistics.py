@@ -85,7 +85,7 @@ class ScheduleSummary:
         return away / self.num_returns if self.num_returns else float("nan")
 
 
-def summarize_process(process: ParticipationProcess, rounds: int) -> ScheduleSummary:
+def summarize_participation_process(process: ParticipationProcess, rounds: int) -> ScheduleSummary:
     """Run a participation process through rounds 1..`rounds` and return its statistics."""
     clients = process.num_clients
     bands, columns = min(clients, MAX_HEAT_MAP_ROWS), min(rounds, MAX_HEAT_MAP_COLUMNS)

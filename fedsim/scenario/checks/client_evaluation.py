@@ -39,7 +39,7 @@ def check_number_of_evaluated_clients(evaluate: EvaluationConfig, data: Any) -> 
 
 
 @register_check("evaluate.clients")
-def check_global_model_exists(evaluate: EvaluationConfig, strategy: Any) -> ProblemIterator:
+def reject_client_evaluation_in_gossip(evaluate: EvaluationConfig, strategy: Any) -> ProblemIterator:
     """Reject per-client evaluation in decentralized (gossip) training, which has no global model."""
     if strategy.name == "gossip":
         yield (
@@ -71,7 +71,7 @@ def check_evaluation_with_custom_training(evaluate: EvaluationConfig, client: Lo
 
 
 @register_check("evaluate.held_out")
-def reject_held_out_with_fixed_arrivals(server: Any) -> ProblemIterator:
+def reject_held_out_clients_in_async_replay(server: Any) -> ProblemIterator:
     """Reject reserving clients for evaluation if an asynchronous server replays a fixed list of client updates.
 
     That list already decides which clients train.

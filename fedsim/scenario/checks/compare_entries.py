@@ -12,8 +12,13 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any
 
-from fedsim.plugins.reference import PythonObject
-from fedsim.scenario.config_types import AllowedValues, ConfigKey, get_allowed_values, get_config_keys
+from fedsim.plugins.reference import PythonObjectInScenario
+from fedsim.scenario.config_types import (
+    ConfigKeySpec,
+    ValuesAllowedForKey,
+    get_config_keys,
+    get_values_allowed_by_annotation,
+)
 from fedsim.scenario.error_messages import did_you_mean, format_value
 from fedsim.scenario.validation import ValidationContext
 from fedsim.scenario.yaml_tree import (
@@ -60,14 +65,14 @@ class UnvalidatedCompareEntry:
         keys = (key for key, _ in _iterate_dotted_key_values(self.overrides))
         return tuple(key for key in keys if key not in STRATEGY_KEYS)
 
-    def to_key_under_compare_entry(self, key: str) -> str:
+    def prefix_key_with_entry_path(self, key: str) -> str:
         """Convert a scenario key, such as `client.lr`, to its path in this `compare:` entry, for error messages."""
         relative_key = key.removeprefix("strategy").removeprefix(".") if self.is_named_after_strategy else key
         return f"compare.{self.position}{'.' if relative_key else ''}{relative_key}"
 
 
 def extract_compare_variants(
-    tree: MappingNode, sections: Mapping[str, ConfigKey], report: ValidationContext
+    tree: MappingNode, sections: Mapping[str, ConfigKeySpec], report: ValidationContext
 ) -> tuple[MappingNode, tuple[UnvalidatedCompareEntry, ...], tuple[int, ...]]:
     """Split the entries of `compare:` into plain strategies and variants, which override other scenario keys.
 
@@ -77,7 +82,7 @@ def extract_compare_variants(
     listed = tree.entries.get("compare")
     if listed is None or not isinstance(listed.node, ListNode):
         return tree, (), ()
-    strategies = get_allowed_values(sections["strategy"].annotation)
+    strategies = get_values_allowed_by_annotation(sections["strategy"].annotation)
     own_strategy = yaml_node_to_python_value(
         find_yaml_node_at_path(tree, ("strategy", "name")) or ScalarNode(strategies.default_tag, tree.location)
     )
@@ -111,7 +116,9 @@ def extract_compare_variants(
     return MappingNode(entries, tree.location), tuple(variants), tuple(plain_strategies)
 
 
-def _find_strategy_options(node: Node, strategies: AllowedValues, folder: str) -> Mapping[str, ConfigKey] | None:
+def _find_strategy_options(
+    node: Node, strategies: ValuesAllowedForKey, folder: str
+) -> Mapping[str, ConfigKeySpec] | None:
     """Return the options that a strategy accepts, if a `compare:` entry has that strategy's name, else None."""
     name_entry = node.entries.get("name") if isinstance(node, MappingNode) else None
     name = name_entry.node.value if name_entry is not None and isinstance(name_entry.node, ScalarNode) else None
@@ -123,7 +130,7 @@ def _find_strategy_options(node: Node, strategies: AllowedValues, folder: str) -
     module, _, plugin_ref = str(name).partition(":")
     has_identifiers = all(part.isidentifier() for part in (*module.split("."), *plugin_ref.split(".")))
     looks_like_plugin = (
-        isinstance(name, PythonObject)
+        isinstance(name, PythonObjectInScenario)
         or ".py" in module
         or (has_identifiers and ("." in module or plugin_ref[:1].isupper()))
     )
@@ -132,9 +139,9 @@ def _find_strategy_options(node: Node, strategies: AllowedValues, folder: str) -
 
 def _is_compare_entry_with_overrides(
     node: MappingNode,
-    options: Mapping[str, ConfigKey] | None,
-    strategies: AllowedValues,
-    sections: Mapping[str, ConfigKey],
+    options: Mapping[str, ConfigKeySpec] | None,
+    strategies: ValuesAllowedForKey,
+    sections: Mapping[str, ConfigKeySpec],
 ) -> bool:
     keys = [key for key in node.entries if key != "name" and key not in (options or {})]
     if options is None and not did_you_mean(
@@ -151,8 +158,8 @@ def _get_section_name(key: str) -> str:
 def _parse_compare_entry(
     position: int,
     node: MappingNode,
-    options: Mapping[str, ConfigKey] | None,
-    sections: Mapping[str, ConfigKey],
+    options: Mapping[str, ConfigKeySpec] | None,
+    sections: Mapping[str, ConfigKeySpec],
     report: ValidationContext,
 ) -> UnvalidatedCompareEntry | None:
     """Parse an entry of `compare:` that overrides scenario keys. Report errors and return None if it is invalid."""
@@ -201,7 +208,7 @@ def _parse_compare_entry(
 
 
 def _reject_misleading_strategy_name(
-    variant: UnvalidatedCompareEntry, actual: str, strategies: AllowedValues, report: ValidationContext
+    variant: UnvalidatedCompareEntry, actual: str, strategies: ValuesAllowedForKey, report: ValidationContext
 ) -> None:
     """Report an error if a `compare:` entry is named like one strategy but would run another."""
     names = {name.replace("_", ""): name for name in strategies.config_classes or {}}

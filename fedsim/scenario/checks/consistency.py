@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from fedsim import optimizers
 from fedsim.core import EnvironmentInfo, LocalTrainingConfig, ScenarioError, Strategy
-from fedsim.core.clusters import ClusterRule
+from fedsim.core.clusters import ClusteredStrategy
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.strategy.clustered_strategies import check_per_cluster_aggregation_rules
@@ -29,7 +29,7 @@ _FLOAT64_KEYS = frozenset({"probabilities", "timeout_s"})
 """The config keys whose values stay in float64, and so need no check of the float32 range."""
 
 
-def check_across_sections(sections: Mapping[str, Any]) -> ProblemIterator:
+def check_sections_are_compatible(sections: Mapping[str, Any]) -> ProblemIterator:
     """Check that the sections of a scenario are compatible with each other, and yield (key path, error message) pairs.
 
     Every applicable check runs, except those that need a section that is itself invalid.
@@ -42,7 +42,9 @@ def check_across_sections(sections: Mapping[str, Any]) -> ProblemIterator:
     for number, strategy in enumerate(sections.get("compare") or ()):
         for path, message in _run_registered_checks({**sections, "strategy": strategy}, per_strategy=True):
             yield (("compare", str(number), *path[1:]) if path[0] == "strategy" else path), message
-    if any(isinstance(config, ClusterRule) for config in (sections.get("strategy"), *(sections.get("compare") or ()))):
+    if any(
+        isinstance(config, ClusteredStrategy) for config in (sections.get("strategy"), *(sections.get("compare") or ()))
+    ):
         yield from check_per_cluster_aggregation_rules(sections, partial(_run_registered_checks, per_strategy=False))
 
 
@@ -91,7 +93,7 @@ def run_section_validation_method(
 
 
 @register_check("participation")
-def check_participation_fits_population(data: Any, participation: Participation, folder: str) -> ProblemIterator:
+def check_participation_fits_client_count(data: Any, participation: Participation, folder: str) -> ProblemIterator:
     """Check the client IDs, list lengths and cohort sizes under `participation:` against the number of clients."""
     if data.num_clients is not None:
         world = EnvironmentInfo(0, data.num_clients, folder=folder)

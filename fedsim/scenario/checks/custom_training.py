@@ -61,7 +61,7 @@ def reject_flower_app_if_step_count_needed(client: LocalTrainingConfig, strategy
 
 
 @register_check("client.work", for_each_strategy=True)
-def check_zeroth_order_strategy(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
+def check_strategy_supports_zeroth_order(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
     """Reject zeroth-order training if the strategy needs models or extra vectors; its clients send only scalars."""
     if client.work.sends_scalars and strategy.name == "stock":
         text = "sends scalars, but Flower's built-in strategies need models; choose another strategy"

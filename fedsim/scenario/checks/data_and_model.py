@@ -47,12 +47,15 @@ def require_quadratic_data_for_point_model(data: Any, model: Any) -> ProblemIter
 
 
 @register_check("model.name=point")
-def check_point_model_dimension(data: Any, model: Any) -> ProblemIterator:
+def check_initial_vector_matches_quadratic(data: Any, model: Any) -> ProblemIterator:
     """Check that the initial parameter vector has the right length for the synthetic `quadratic` dataset.
 
     In that dataset, each client minimizes a quadratic function, whose center must have the same length.
     """
-    wanted, given = len(data.centers[0]) if data.dataset == "quadratic" else None, len(model.initial_points[0])
+    wanted, given = (
+        len(data.centers[0]) if data.dataset == "quadratic" else None,
+        len(model.initial_parameter_vectors[0]),
+    )
     if wanted not in (None, given):
         yield (
             ("model", "init"),
@@ -111,7 +114,7 @@ def check_image_size(data: Any, model: Any) -> ProblemIterator:
 
 
 @register_check("model.is_convolutional", "data.normalise", "client.augment")
-def check_channels_first(data: Any, model: Any, client: LocalTrainingConfig, folder: str) -> ProblemIterator:
+def check_images_are_channels_first(data: Any, model: Any, client: LocalTrainingConfig, folder: str) -> ProblemIterator:
     """Reject images that appear to be channels-last, which would be read as thin images with many channels."""
     if hasattr(data, "find_image_problems_in"):
         yield from run_section_validation_method("data", data, folder, data.find_image_problems_in)
@@ -152,7 +155,7 @@ def check_augmentation(data: Any, client: LocalTrainingConfig) -> ProblemIterato
 
 
 @register_check("strategy.initialisation=independent")
-def check_independent_initialization(model: Any, strategy: Any) -> ProblemIterator:
+def reject_per_client_init_with_weight_file(model: Any, strategy: Any) -> ProblemIterator:
     """Reject independently initialized client models if the initial weights are loaded from a file."""
     if model.initial_weights_source is not None:
         text = "independent models cannot all start from `model.init.file`; write initialisation: common"

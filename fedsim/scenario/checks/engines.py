@@ -94,7 +94,7 @@ def check_flower_strategy_proximal_mu(strategy: Any, client: LocalTrainingConfig
 
 
 @register_check("client.proximal_mu", for_each_strategy=True)
-def check_duplicate_proximal_mu(strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
+def reject_proximal_mu_set_twice(strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject `client.proximal_mu` with the FedProx strategy, because the two proximal terms would add up."""
     if isinstance(strategy.rule, FedProx):
         text = (
@@ -104,7 +104,7 @@ def check_duplicate_proximal_mu(strategy: Any, client: LocalTrainingConfig) -> P
 
 
 @register_check("client.carry_batches")
-def reject_batch_state_in_flower_strategy(strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
+def reject_resuming_minibatches_with_flower(strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject `client.carry_batches` (continuing a client's mini-batch order across rounds) with Flower's strategies.
 
     The clients of Flower's built-in strategies keep no state between rounds.

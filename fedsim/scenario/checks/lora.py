@@ -81,7 +81,7 @@ def check_training_can_freeze_lora_factor(model: Any, client: LocalTrainingConfi
 
 
 @register_check("model.lora", for_each_strategy=True)
-def check_client_local_lora_factor(model: Any, strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
+def check_private_lora_matrix_is_supported(model: Any, strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject gossip and zeroth-order training if each client keeps one of the two LoRA matrices private."""
     lora = find_lora(model)
     if lora is None or lora.method_implementation.private_factor is None:

@@ -7,7 +7,7 @@ from fedsim.participation.config import Participation
 from fedsim.participation.devices import Devices
 
 
-def explain_no_updates(
+def explain_why_no_client_update_arrives(
     participation: Participation, devices: Devices | None, local_steps: int | None, world: EnvironmentInfo, rounds: int
 ) -> tuple[str, str] | None:
     """Return (scenario section, reason) if no client can deliver an update in the first `rounds` rounds, else None."""

@@ -17,7 +17,7 @@ def check_personalization_has_server(personal: Any, strategy: Any) -> ProblemIte
 
 
 @register_check("personal")
-def check_personalization_vs_custom_training(personal: Any, client: LocalTrainingConfig) -> ProblemIterator:
+def reject_custom_training_if_personalized(personal: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject user-defined local training with a personalization method that changes the local training steps."""
     if personal.changes_training and not client.uses_built_in_training:
         key = "work" if client.app is None else "app"

@@ -26,7 +26,7 @@ def check_strategy_probability_list_length(data: Any, strategy: Any) -> ProblemI
 
 
 @register_check("strategy.find_problems_in", "strategy.problems_in", for_each_strategy=True)
-def check_strategy_fits_population(data: Any, strategy: Any, folder: str) -> ProblemIterator:
+def check_strategy_fits_client_count(data: Any, strategy: Any, folder: str) -> ProblemIterator:
     """Check a strategy's options against the number of clients, for example the size of a gossip graph."""
     if data.num_clients is not None:
         # Plugins written for release 0.2 call the method `problems_in`.
@@ -37,7 +37,7 @@ def check_strategy_fits_population(data: Any, strategy: Any, folder: str) -> Pro
 
 
 @register_check("devices")
-def check_devices_fit_population(
+def check_device_speeds_fit_client_count(
     data: Any, participation: Participation, devices: Devices, folder: str
 ) -> ProblemIterator:
     """Check that every client has a device speed and that there are enough clients to invite."""

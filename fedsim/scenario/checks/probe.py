@@ -82,7 +82,7 @@ def check_strategy_supports_probe(probe: Any, strategy: Any) -> ProblemIterator:
 
 
 @register_check("probe.family")
-def check_extra_probe_strategies(probe: Any) -> ProblemIterator:
+def check_additional_probed_strategies(probe: Any) -> ProblemIterator:
     """Check the additional strategies whose bias and variance the probe estimates (`probe.family`).
 
     They must be linear in the client updates and have no drift correction, because the probe reuses the client updates

@@ -10,7 +10,7 @@ from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
 from fedsim.scenario.checks.consistency import run_section_validation_method
-from fedsim.scenario.checks.no_participants import explain_no_updates
+from fedsim.scenario.checks.no_participants import explain_why_no_client_update_arrives
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 BUFFERED_TRIGGER = "server.kind=buffered"
@@ -19,7 +19,7 @@ ALL_ROUNDS = 10**9
 
 
 @register_check(BUFFERED_TRIGGER)
-def check_server_fits_population(data: Any, server: Any, folder: str) -> ProblemIterator:
+def check_async_server_fits_client_count(data: Any, server: Any, folder: str) -> ProblemIterator:
     """Check that an asynchronous server's settings need no more clients than exist.
 
     This covers the number of clients that train concurrently, and the client IDs in `server.arrivals`.
@@ -29,14 +29,16 @@ def check_server_fits_population(data: Any, server: Any, folder: str) -> Problem
 
 
 @register_check(BUFFERED_TRIGGER)
-def check_arrival_list_covers_all_rounds(server: Any, rounds: int) -> ProblemIterator:
+def check_async_schedule_covers_all_rounds(server: Any, rounds: int) -> ProblemIterator:
     """Check that an asynchronous server's fixed schedule (`server.arrivals`) has a step for each round of the run."""
     if server.arrivals is not None and rounds > len(server.arrivals):
         yield ("rounds",), f"must not exceed the {len(server.arrivals)} server steps of server.arrivals, got {rounds}"
 
 
 @register_check(BUFFERED_TRIGGER)
-def check_updates_can_arrive(server: Any, devices: Devices | None, faults: Faults | None) -> ProblemIterator:
+def check_async_over_selection_and_faults(
+    server: Any, devices: Devices | None, faults: Faults | None
+) -> ProblemIterator:
     """Reject two settings that an asynchronous server cannot use.
 
     These are inviting extra clients (`devices.invite`), and injected faults that lose every client update.
@@ -46,13 +48,13 @@ def check_updates_can_arrive(server: Any, devices: Devices | None, faults: Fault
             ("devices", "invite"),
             "over-selection does not apply to a buffered server; set server.concurrency instead",
         )
-    for kind in ("crash", "message_loss") if faults is not None and server.has_simulated_arrivals else ():
+    for kind in ("crash", "message_loss") if faults is not None and server.simulates_update_arrival_times else ():
         if getattr(faults, kind) == 1:
             yield ("faults", kind), "every update is lost, so the server's buffer can never fill"
 
 
 @register_check(BUFFERED_TRIGGER)
-def check_buffer_can_fill(
+def check_async_update_buffer_can_fill(
     seed: int,
     data: Any,
     server: Any,
@@ -62,10 +64,14 @@ def check_buffer_can_fill(
     folder: str,
 ) -> ProblemIterator:
     """Reject availability and deadlines under which an asynchronous server would never receive an update."""
-    if not server.has_simulated_arrivals or data.num_clients is None:
+    if not server.simulates_update_arrival_times or data.num_clients is None:
         return
     world = EnvironmentInfo(seed, data.num_clients, folder=folder)
-    if (explanation := explain_no_updates(participation, devices, client.local_steps, world, ALL_ROUNDS)) is not None:
+    if (
+        explanation := explain_why_no_client_update_arrives(
+            participation, devices, client.local_steps, world, ALL_ROUNDS
+        )
+    ) is not None:
         section, reason = explanation
         yield ("server", "buffer"), f"the buffer can never fill, because of `{section}`: {reason}"
 

@@ -26,7 +26,7 @@ F = TypeVar("F", bound=Callable[..., ProblemIterator])
 
 
 @dataclass(frozen=True)
-class CheckTrigger:
+class ScenarioCheckCondition:
     """A condition on a scenario's settings that decides whether a validation check runs.
 
     There are three kinds of condition: a section is present, a key has a non-empty value other than its default, or a
@@ -41,7 +41,7 @@ class CheckTrigger:
 
 
 @dataclass(frozen=True)
-class RegisteredCheck:
+class RegisteredScenarioCheck:
     """A registered function that validates a scenario, together with the conditions under which it runs.
 
     The function runs if the scenario uses one of the settings in `triggers` and all `required_sections` are valid. With
@@ -50,7 +50,7 @@ class RegisteredCheck:
 
     function: Callable[..., ProblemIterator]
     required_sections: tuple[str, ...]
-    triggers: tuple[CheckTrigger, ...]
+    triggers: tuple[ScenarioCheckCondition, ...]
     for_each_strategy: bool
 
 
@@ -63,7 +63,7 @@ def register_check(*triggers: str, for_each_strategy: bool = False) -> Callable[
     """
 
     def register(check: F) -> F:
-        check.__dict__["check"] = RegisteredCheck(
+        check.__dict__["check"] = RegisteredScenarioCheck(
             check, tuple(signature(check).parameters), tuple(map(_parse_check_trigger, triggers)), for_each_strategy
         )
         return check
@@ -71,10 +71,10 @@ def register_check(*triggers: str, for_each_strategy: bool = False) -> Callable[
     return register
 
 
-def _parse_check_trigger(text: str) -> CheckTrigger:
+def _parse_check_trigger(text: str) -> ScenarioCheckCondition:
     key, _, value = text.partition("=")
     section, _, inner = key.partition(".")
-    return CheckTrigger(section, inner.removesuffix("()"), value, inner.endswith("()"))
+    return ScenarioCheckCondition(section, inner.removesuffix("()"), value, inner.endswith("()"))
 
 
 def get_dry_run_client_count(rule: Any) -> int:
@@ -87,13 +87,15 @@ def get_dry_run_client_count(rule: Any) -> int:
 
 
 @cache
-def list_checks() -> tuple[RegisteredCheck, ...]:
+def list_checks() -> tuple[RegisteredScenarioCheck, ...]:
     """Find and return all registered scenario checks, ordered by module."""
     package = __name__.rpartition(".")[0]
     modules = [import_module(info.name) for info in walk_packages(import_module(package).__path__, f"{package}.")]
     members = (member for module in modules for member in vars(module).values() if callable(member))
     return tuple(
-        dict.fromkeys(member.check for member in members if isinstance(getattr(member, "check", None), RegisteredCheck))
+        dict.fromkeys(
+            member.check for member in members if isinstance(getattr(member, "check", None), RegisteredScenarioCheck)
+        )
     )
 
 

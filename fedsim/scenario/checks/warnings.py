@@ -9,7 +9,7 @@ from fedsim.compression.none import NoCompression
 from fedsim.core import EnvironmentInfo, Problem, Strategy
 from fedsim.data.table import Table
 from fedsim.data.text import Text
-from fedsim.scenario.checks.no_participants import explain_no_updates
+from fedsim.scenario.checks.no_participants import explain_why_no_client_update_arrives
 from fedsim.scenario.checks.triggers import get_config_field_defaults
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.sections import MemoryOptions
@@ -42,7 +42,7 @@ def explain_missing_participants(scenario: Scenario, num_clients: int | None = N
         return None
     world = EnvironmentInfo(scenario.seed, count, folder=scenario.folder)
     steps = scenario.client.local_steps
-    return explain_no_updates(scenario.participation, scenario.devices, steps, world, scenario.rounds)
+    return explain_why_no_client_update_arrives(scenario.participation, scenario.devices, steps, world, scenario.rounds)
 
 
 def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
@@ -85,7 +85,7 @@ def _find_server_type_warnings(scenario: Scenario) -> Iterator[tuple[tuple[str, 
         if rule is not None and rule.asynchronous:
             text = f"{scenario.strategy.name} runs in synchronous rounds here, so no update is stale"
             yield ("strategy", "name"), f"{text}; for asynchronous training, add `server: {{kind: buffered}}`"
-    elif server.has_simulated_arrivals and isinstance(trace_s, int | float) and trace_s != server.round_s:
+    elif server.simulates_update_arrival_times and isinstance(trace_s, int | float) and trace_s != server.round_s:
         text = f"one round covers {trace_s:g} s of the trace, but lasts {server.round_s:g} simulated seconds"
         remedy = "set server.round_s equal to participation.round_s, so that the trace advances with simulated time"
         yield ("participation", "round_s"), f"{text}; {remedy}"

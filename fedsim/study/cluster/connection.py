@@ -34,7 +34,7 @@ def keep_ray_session_open() -> Iterator[None]:
         _open_session.reset(token)
 
 
-def disconnect() -> None:
+def disconnect_from_ray() -> None:
     """Close the connection to Ray that a comparison or sweep keeps open between its runs.
 
     A process can have only one Ray connection, and the next run may need to open a different one.

@@ -24,16 +24,16 @@ from fedsim.scenario import RayEngine, Scenario
 from fedsim.scenario.plugins import collect_plugin_sources
 from fedsim.store.sink import write_spool_file_to_database
 from fedsim.study.cluster.connection import connected_to_cluster
-from fedsim.study.cluster.file_transfer import InputFileUploader, pack_folder, replace_run_folder_files
-from fedsim.study.cluster.remote_task import FinishedRun, RemoteTask, run_remote_task
+from fedsim.study.cluster.file_transfer import InputFileUploader, read_run_files_for_transfer, replace_run_folder_files
+from fedsim.study.cluster.remote_task import RayTaskInput, RemoteRunResult, run_remote_task
 from fedsim.study.lanes import MAX_RUNS_PER_GROUP, RunBatchingPlan, group_runs_for_batching
 from fedsim.study.run_execution import (
     CRASH_EXIT_CODE,
     DATABASE_FILE,
+    ExecutableRun,
     JobsByIndex,
     ResultCallback,
-    RunJob,
-    clean_up_study,
+    clean_up_after_killed_study,
     read_summary_or_empty,
     with_shared_results_database,
 )
@@ -161,7 +161,7 @@ class _ClusterRunDispatcher:
         import ray
 
         for folder in {job.folder.parent for jobs in groups for job in jobs.values()}:
-            clean_up_study(folder)
+            clean_up_after_killed_study(folder)
         waiting = deque(map(_RunsInOneRayTask, groups))
         try:
             while waiting or self._running:
@@ -192,11 +192,11 @@ class _ClusterRunDispatcher:
         paths = {file.path for job in jobs.values() for file in job.inputs if file.is_copied_to_other_machines}
         paths |= {str(path) for job in jobs.values() for path in collect_plugin_sources(job.scenario).values()}
         partial_runs = {
-            index: pack_folder(job.folder)
+            index: read_run_files_for_transfer(job.folder)
             for index, job in jobs.items()
             if not job.overwrite and (job.folder / SCENARIO_FILE).is_file()
         }
-        task = RemoteTask(
+        task = RayTaskInput(
             jobs,
             partial_runs,
             self._inputs.upload_and_get_ray_references(sorted(paths)),
@@ -212,7 +212,7 @@ class _ClusterRunDispatcher:
 
         group = self._running.pop(task)
         try:
-            runs: Mapping[int, FinishedRun] = ray.get(task)
+            runs: Mapping[int, RemoteRunResult] = ray.get(task)
         except RayTaskError as error:
             if isinstance(error.cause, FedsimError):
                 raise error.cause from error
@@ -254,7 +254,7 @@ class _ClusterRunDispatcher:
                     index, RunResult(job.folder, "failed", read_summary_or_empty(job.folder), CRASH_EXIT_CODE, text)
                 )
 
-    def _save_finished_run(self, job: RunJob, run: FinishedRun) -> RunResult:
+    def _save_finished_run(self, job: ExecutableRun, run: RemoteRunResult) -> RunResult:
         """Write the files of a run that finished on the cluster to its folder, and its metrics to the database."""
         try:
             if run.files:
@@ -264,7 +264,7 @@ class _ClusterRunDispatcher:
             return RunResult(job.folder, "failed", read_summary_or_empty(job.folder), error.exit_code, str(error))
         return RunResult(job.folder, run.status, read_summary_or_empty(job.folder), run.exit_code, run.error)
 
-    def _write_run_metrics_to_database(self, job: RunJob) -> None:
+    def _write_run_metrics_to_database(self, job: ExecutableRun) -> None:
         """Write a run's buffered metrics to the results database.
 
         If writing fails, the metrics stay buffered on disk, and a later run or study writes them.
@@ -294,7 +294,7 @@ class _ClusterRunDispatcher:
                     self._save_finished_run(self._running[task].jobs[index], run)
 
 
-def _point_scenario_to_study_database(job: RunJob) -> Scenario:
+def _point_scenario_to_study_database(job: ExecutableRun) -> Scenario:
     """Return a run's scenario with `metrics.store` set to the study's database, as an absolute path or a URL."""
     scenario = with_shared_results_database(job.scenario, job.folder)
     store = scenario.metrics.store

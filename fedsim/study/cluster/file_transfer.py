@@ -24,7 +24,7 @@ MIN_STALE_FOLDER_AGE_S = 60.0
 """A working folder younger than this may belong to a process that has not locked it yet."""
 
 
-def pack_folder(folder: Path) -> FileContents:
+def read_run_files_for_transfer(folder: Path) -> FileContents:
     """Return the contents of a run folder's files by relative path, for transfer. Empty if the folder is missing."""
     files = (path for path in folder.rglob("*") if path.is_file())
     inside = {path.relative_to(folder): path for path in files}
@@ -35,7 +35,7 @@ def pack_folder(folder: Path) -> FileContents:
     }
 
 
-def unpack_files(files: Mapping[str, bytes], folder: Path) -> None:
+def write_transferred_files(files: Mapping[str, bytes], folder: Path) -> None:
     """Write files, given as contents by relative path, into a folder."""
     for name, content in files.items():
         path = folder / name
@@ -52,7 +52,7 @@ def replace_run_folder_files(files: FileContents, folder: Path) -> None:
     DiskError : the disk is full, or the folder cannot be written.
     """
     with create_folder_atomically(folder) as staging:
-        unpack_files(files, staging)
+        write_transferred_files(files, staging)
         if folder.is_dir():
             lock = RunFolder(folder)
             for item in folder.iterdir():
@@ -89,7 +89,7 @@ def download_input_files(files: Mapping[str, tuple[str, Any]], get: Callable[[An
     if all(_file_matches_sha256(path, digest) for path, (digest, _) in files.items()):
         return
     # The leading slash is removed because `root / "/a"` is "/a".
-    unpack_files({path.lstrip("/"): get(content) for path, (_, content) in files.items()}, root)
+    write_transferred_files({path.lstrip("/"): get(content) for path, (_, content) in files.items()}, root)
 
 
 def _file_matches_sha256(path: str, digest: str) -> bool:

@@ -14,16 +14,16 @@ from fedsim.study.cluster.file_transfer import (
     FileContents,
     download_input_files,
     open_temporary_work_folder,
-    pack_folder,
-    unpack_files,
+    read_run_files_for_transfer,
+    write_transferred_files,
 )
 from fedsim.study.lanes import execute_runs_in_shared_batches
-from fedsim.study.run_execution import JobsByIndex, SequentialRunner
+from fedsim.study.run_execution import JobsByIndex, SequentialScenarioRunner
 from fedsim.system.signals import Stopped, get_stop_signals
 
 
 @dataclass(frozen=True)
-class RemoteTask:
+class RayTaskInput:
     """The input of one Ray task: a group of runs that train together on one machine, and the files that they need.
 
     Attributes
@@ -43,7 +43,7 @@ class RemoteTask:
 
 
 @dataclass(frozen=True)
-class FinishedRun:
+class RemoteRunResult:
     """The result that a machine in a Ray cluster sends back for one training run: the run's status and output files.
 
     If a signal such as SIGTERM stopped the run, the status is "interrupted".
@@ -59,7 +59,7 @@ _software = cache(read_software_versions)
 """Cached, because this process keeps running the code that it loaded even if the files change."""
 
 
-def run_remote_task(task: RemoteTask) -> dict[int, FinishedRun]:
+def run_remote_task(task: RayTaskInput) -> dict[int, RemoteRunResult]:
     """Train a group of runs on this cluster machine, and return each run's status and files by its index.
 
     Runs that a signal interrupts are saved and returned too.
@@ -72,7 +72,7 @@ def run_remote_task(task: RemoteTask) -> dict[int, FinishedRun]:
 
     address: Callable[[], str] = ray.util.get_node_ip_address
     task.versions.check(ray.get_runtime_context().get_node_id(), address(), _software())
-    signals, finished = get_stop_signals(), dict[int, FinishedRun]()
+    signals, finished = get_stop_signals(), dict[int, RemoteRunResult]()
     with open_temporary_work_folder() as workspace:
         download_input_files(task.input_files, ray.get, workspace / "files")
         jobs = {
@@ -80,22 +80,26 @@ def run_remote_task(task: RemoteTask) -> dict[int, FinishedRun]:
             for number, job in task.jobs.items()
         }
         for number, files in task.partial_run_files.items():
-            unpack_files(files, jobs[number].folder)
+            write_transferred_files(files, jobs[number].folder)
 
         def on_result(number: int, result: RunResult) -> None:
             folder = jobs[number].folder
             # Messages must name the run's final folder, not the temporary one.
             error = result.error.replace(str(folder), str(task.jobs[number].folder))
-            finished[number] = FinishedRun(result.status, result.exit_code, error, pack_folder(folder))
+            finished[number] = RemoteRunResult(
+                result.status, result.exit_code, error, read_run_files_for_transfer(folder)
+            )
 
         try:
             with (
                 using_transferred_files(workspace / "files", task.driver_home),
                 signals.install_handlers(),
-                SequentialRunner(signals) as runner,
+                SequentialScenarioRunner(signals) as runner,
             ):
                 execute_runs_in_shared_batches({number: runner.run_job(job) for number, job in jobs.items()}, on_result)
         except Stopped:
             for number in jobs.keys() - finished.keys():
-                finished[number] = FinishedRun("interrupted", 0, "", pack_folder(jobs[number].folder))
+                finished[number] = RemoteRunResult(
+                    "interrupted", 0, "", read_run_files_for_transfer(jobs[number].folder)
+                )
     return finished

@@ -34,7 +34,7 @@ PHASE_DESCRIPTIONS = {
 
 
 @dataclass(frozen=True)
-class RoundProfile:
+class RoundTimeProfile:
     """The wall time of one round, and the seconds that each process spent in each phase of that round."""
 
     round: int
@@ -43,7 +43,7 @@ class RoundProfile:
 
 
 @dataclass(frozen=True)
-class Profile:
+class RunTimeProfile:
     """The result of `fedsim profile`: the time that each process spent in each phase of each round.
 
     `rounds` excludes the first round, which is a warm-up.
@@ -51,7 +51,7 @@ class Profile:
 
     name: str
     training_description: str
-    rounds: Sequence[RoundProfile]
+    rounds: Sequence[RoundTimeProfile]
 
     @property
     def process_names(self) -> list[str]:
@@ -64,7 +64,7 @@ class Profile:
         return median(timing.wall_s for timing in self.rounds)
 
     @property
-    def round_with_median_duration(self) -> RoundProfile:
+    def round_with_median_duration(self) -> RoundTimeProfile:
         """The profiled round with the median duration. For an even number of rounds, the longer of the middle two."""
         return sorted(self.rounds, key=lambda timing: timing.wall_s)[len(self.rounds) // 2]
 
@@ -82,7 +82,7 @@ class _RoundPhaseTimestamps:
     trained: dict[str, float] = field(default_factory=dict)
 
 
-class Profiler(Sink):
+class RoundPhaseProfiler(Sink):
     """Records when each phase of a round starts, and how long evaluations take, during a profiled run."""
 
     def __init__(self) -> None:
@@ -115,7 +115,7 @@ class Profiler(Sink):
         """Receive a profiled run's metric events, and record the time that each model evaluation took."""
         self.evaluation_seconds |= {e.round: e.values["evaluate_s"] for e in events if isinstance(e, Evaluated)}
 
-    def build_profile(self, serial: bool) -> list[RoundProfile]:
+    def build_profile(self, serial: bool) -> list[RoundTimeProfile]:
         """Return the time per phase of every round except the first, which is a warm-up."""
         numbers = sorted(self.phase_times)
         # A round ends when the next one starts, so that no time is unaccounted for.
@@ -135,7 +135,7 @@ class Profiler(Sink):
 
 def _split_round_time_by_phase(
     round: int, marks: _RoundPhaseTimestamps, end: float, evaluated: float, serial: bool
-) -> RoundProfile:
+) -> RoundTimeProfile:
     """Compute from a round's timestamps how long each process spent in each phase, including time spent waiting."""
     starts = marks.times
     wall = end - starts["choose"]
@@ -154,7 +154,7 @@ def _split_round_time_by_phase(
     }
     if serial:
         host_phases = hosts.get("serial", {})
-        return RoundProfile(round, wall, {"this process": {**shared, **host_phases}})
+        return RoundTimeProfile(round, wall, {"this process": {**shared, **host_phases}})
     processes: dict[str, dict[str, float]] = {"driver": {**shared, "idle": wall - sum(shared.values())}}
     for host, host_phases in hosts.items():
         processes[host] = {
@@ -162,15 +162,15 @@ def _split_round_time_by_phase(
             "ship": shared["ship"],
             "idle": wall - sum(host_phases.values()) - shared["ship"],
         }
-    return RoundProfile(round, wall, processes)
+    return RoundTimeProfile(round, wall, processes)
 
 
-def profile_run(scenario: Scenario, folder: Path) -> Profile:
+def profile_run(scenario: Scenario, folder: Path) -> RunTimeProfile:
     """Run a scenario in `folder` and profile its rounds. Nothing is written to the scenario's database."""
     scenario = replace(scenario, metrics=MetricsConfig())
     experiment = build_experiment(scenario)
     run = create_run_folder(folder, "profile", overwrite=False)
-    profiler = Profiler()
+    profiler = RoundPhaseProfiler()
     try:
         session = RunSession(
             experiment, run, new_run_id(), get_stop_signals(), sinks=[profiler], on_phase=profiler.mark_phase_start
@@ -180,6 +180,6 @@ def profile_run(scenario: Scenario, folder: Path) -> Profile:
         assert session.loop is not None
         profiler.end_time = max(profiler.phase_times[max(profiler.phase_times)].times.values())
         rounds = profiler.build_profile(session.engine_description.get("kind") == "serial")
-        return Profile(scenario.name, str(session.engine_description.get("training", "")), rounds)
+        return RunTimeProfile(scenario.name, str(session.engine_description.get("training", "")), rounds)
     finally:
         run.release()

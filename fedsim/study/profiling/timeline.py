@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from fedsim.study.profiling.profile import PHASES, Profile, RoundProfile
+from fedsim.study.profiling.profile import PHASES, RoundTimeProfile, RunTimeProfile
 
 _COLORS = dict(
     zip(
@@ -25,7 +25,7 @@ TimelineBar = tuple[str, float, float]
 """(phase, start, duration), in seconds from the start of the round."""
 
 
-def build_timeline_bars(timing: RoundProfile) -> dict[str, list[TimelineBar]]:
+def build_timeline_bars(timing: RoundTimeProfile) -> dict[str, list[TimelineBar]]:
     """Return, for each process, the (phase, start, duration) bars of a timeline chart of one profiled round.
 
     The chart is simplified in two ways. A worker really alternates between training clients and summing their updates,
@@ -47,7 +47,7 @@ def build_timeline_bars(timing: RoundProfile) -> dict[str, list[TimelineBar]]:
     return timeline
 
 
-def draw_timeline(profile: Profile, path: Path) -> None:
+def draw_timeline(profile: RunTimeProfile, path: Path) -> None:
     """Plot a timeline of the profiled round with the median duration, and save it as a PNG file."""
     from matplotlib.figure import Figure
     from matplotlib.patches import Patch

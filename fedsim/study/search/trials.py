@@ -38,7 +38,7 @@ TrialGenerator = Generator[list[ProposedRun], Sequence[RunResult], None]
 
 
 @dataclass(frozen=True)
-class TrialScore:
+class SearchTrialScore:
     """The result of one trial of a hyperparameter search, averaged over the trial's seeds.
 
     Attributes
@@ -59,12 +59,12 @@ class TrialScore:
 
 
 @dataclass
-class TrialScorer:
+class SearchTrialScorer:
     """Scores the trials of a hyperparameter search, and keeps the learning curves of finished trials for pruning."""
 
     metric: str | None
     finished_curves: list[Mapping[int, float]] = field(default_factory=list)
-    trials: dict[int, TrialScore] = field(default_factory=dict)
+    trials: dict[int, SearchTrialScore] = field(default_factory=dict)
 
     @property
     def higher_is_better(self) -> bool:
@@ -95,7 +95,7 @@ class TrialScorer:
         rounds = [round for round in sorted(shared) if WARMUP_FRACTION * last <= round < last]
         return tuple((round, median(curve[round] for curve in self.finished_curves)) for round in rounds)
 
-    def score(self, runs: Sequence[RunResult], stop: EarlyStoppingConfig | None) -> TrialScore:
+    def score(self, runs: Sequence[RunResult], stop: EarlyStoppingConfig | None) -> SearchTrialScore:
         """Return the score of one trial of a hyperparameter search, computed from the trial's run for each seed.
 
         If a run diverged, the trial ranks worst. If a run failed, the trial gets no score.
@@ -105,9 +105,9 @@ class TrialScorer:
         ScenarioError : the runs do not report the metric.
         """
         if any(run.status == "diverged" for run in runs):
-            return TrialScore(nan, {})
+            return SearchTrialScore(nan, {})
         if any(run.exit_code for run in runs):
-            return TrialScore(None, {})
+            return SearchTrialScore(None, {})
         if self.metric is None:
             self.metric = runs[0].main_personalization_metric or next(iter(runs[0].main_metrics), MAIN_METRICS[0])
         curves = [self._read_learning_curve(run) for run in runs]
@@ -123,12 +123,12 @@ class TrialScorer:
             end in thresholds and (value < thresholds[end] if self.higher_is_better else value > thresholds[end])
             for end, value in ends
         ):
-            return TrialScore(None, curve)
+            return SearchTrialScore(None, curve)
         value = fmean(value for _, value in ends)
         if not isfinite(value):
-            return TrialScore(nan, {})
+            return SearchTrialScore(nan, {})
         self.finished_curves.append(curve)
-        return TrialScore(value, curve)
+        return SearchTrialScore(value, curve)
 
     def _read_learning_curve(self, run: RunResult) -> dict[int, float]:
         frame = read_rounds_csv(run.folder)
@@ -143,7 +143,9 @@ class TrialScorer:
         return dict(zip(*(points[name].tolist() for name in points), strict=True))
 
 
-def generate_trials(scenario: Scenario, search: ParsedHyperparameterSearch, scorer: TrialScorer) -> TrialGenerator:
+def generate_trials(
+    scenario: Scenario, search: ParsedHyperparameterSearch, scorer: SearchTrialScorer
+) -> TrialGenerator:
     """Yield the runs of a hyperparameter search batch by batch.
 
     The caller executes each batch, and passes the results back with the generator's `send` method. If Optuna proposes
@@ -156,7 +158,7 @@ def generate_trials(scenario: Scenario, search: ParsedHyperparameterSearch, scor
     study, options = _create_optuna_study(), search.options
     base = override(scenario, [("sweep", None), ("compare", None)])
     own_stop = remove_early_stopping_target(base.stop)
-    axes, scores = _build_search_space(base, search), dict[str, TrialScore]()
+    axes, scores = _build_search_space(base, search), dict[str, SearchTrialScore]()
     for first in range(0, options.trials, options.batch):
         # Optuna needs a 32-bit seed.
         study.sampler = _create_optuna_sampler(options.search, derive_rng_key(scenario.seed, "search", first) % 2**32)
@@ -248,7 +250,7 @@ def _build_trial_runs(
 
 
 def _add_pruning_thresholds(
-    stop: EarlyStoppingConfig | None, scorer: TrialScorer, last: int
+    stop: EarlyStoppingConfig | None, scorer: SearchTrialScorer, last: int
 ) -> EarlyStoppingConfig | None:
     """Return a search trial's scenario with early-stopping thresholds that end (prune) the trial if it does badly.
 
@@ -263,7 +265,7 @@ def _add_pruning_thresholds(
     return replace(stop, metric=scorer.metric, worse_than=tuple(joined.items()))
 
 
-def _report_trial_to_optuna(study: optuna.Study, trial: optuna.Trial, score: TrialScore, sign: int) -> None:
+def _report_trial_to_optuna(study: optuna.Study, trial: optuna.Trial, score: SearchTrialScore, sign: int) -> None:
     """Report the score of a hyperparameter search trial to Optuna, which maximizes it.
 
     The score is multiplied by `sign`: 1 for a metric such as accuracy, and -1 for a metric such as loss.

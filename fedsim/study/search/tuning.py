@@ -47,7 +47,7 @@ CandidateValues = Mapping[str, tuple[Any, ...]]
 
 
 @dataclass(frozen=True)
-class TuningRequest:
+class HyperparameterTuningOptions:
     """What to tune before a comparison: candidate values by dotted key, the number of seeds, and the metric."""
 
     axes: CandidateValues
@@ -60,10 +60,10 @@ class TuningRequest:
         tune: Mapping[str, Any] | Sequence[str] | None,
         seeds: SupportsIndex = 2,
         metric: str | None = None,
-    ) -> TuningRequest | None:
+    ) -> HyperparameterTuningOptions | None:
         """Parse the options `--tune`, `--tune-seeds` and `--tune-metric`. Return None if there is nothing to tune.
 
-        >>> TuningRequest.from_options(["client.lr=0.01,0.1", "strategy.beta=[0, 0.5]"]).axes
+        >>> HyperparameterTuningOptions.from_options(["client.lr=0.01,0.1", "strategy.beta=[0, 0.5]"]).axes
         {'client.lr': (0.01, 0.1), 'strategy.beta': (0, 0.5)}
 
         Raises
@@ -138,7 +138,7 @@ class TuningGrid:
     It also records why a requested hyperparameter is not tuned for a method.
     """
 
-    request: TuningRequest
+    request: HyperparameterTuningOptions
     validation_fraction: float | None
     seeds: tuple[int, ...]
     points: tuple[TuningCandidate, ...]
@@ -161,7 +161,7 @@ class TuningGrid:
 
 
 def build_tuning_grid(
-    request: TuningRequest,
+    request: HyperparameterTuningOptions,
     scenarios: Mapping[str, Scenario],
     explicit_keys: Mapping[str, Sequence[str]],
     seeds: Sequence[int],

@@ -26,7 +26,7 @@ class Bce(ElementwiseLoss):
     default_metric_names: ClassVar[tuple[str, ...]] = ("accuracy",)
     has_analytic_gradient: ClassVar[bool] = True
 
-    def compute_elementwise(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_loss_per_element(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the binary cross-entropy between each logit and its target."""
         from torch.nn.functional import binary_cross_entropy_with_logits
 
@@ -59,6 +59,6 @@ class Bce(ElementwiseLoss):
         For an example with K logits z, targets y and the weight `scale`, the gradient is scale * (sigmoid(z) - y) / K.
         """
         output, wanted = logits + bias.unsqueeze(1), y.reshape(logits.shape).to(logits.dtype)
-        losses = self.compute_elementwise(output, wanted).mean(2).mul_(scale).sum(1)
+        losses = self.compute_loss_per_element(output, wanted).mean(2).mul_(scale).sum(1)
         # In place, because the losses are already computed.
         return losses, output.sigmoid_().sub_(wanted).div_(logits.shape[2]).mul_(scale.unsqueeze(2))

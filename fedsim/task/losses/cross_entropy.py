@@ -52,7 +52,7 @@ class CrossEntropy(Loss):
 
         return cross_entropy(output, y)
 
-    def compute_weighted_sum(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
+    def compute_weighted_loss_sum(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
         """Return the sum of the examples' cross-entropies, each multiplied by its weight in `scale`.
 
         It multiplies by one-hot labels, because indexing has no deterministic backward pass on some GPUs.

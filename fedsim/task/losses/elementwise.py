@@ -22,7 +22,7 @@ class ElementwiseLoss(Loss):
     default_metric_names: ClassVar[tuple[str, ...]] = ("mse", "mae", "r2")
 
     @abstractmethod
-    def compute_elementwise(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_loss_per_element(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the loss of each element, for outputs and targets of the same shape and dtype."""
 
     def compute_per_example(self, output: Tensor, y: Tensor) -> Tensor:
@@ -30,7 +30,7 @@ class ElementwiseLoss(Loss):
 
         The outputs and the targets must have the same number of elements.
         """
-        return self.compute_elementwise(*self.reshape_for_metrics(output, y)).reshape(len(y), -1).mean(1)
+        return self.compute_loss_per_element(*self.reshape_for_metrics(output, y)).reshape(len(y), -1).mean(1)
 
     def count_output_units(self, targets: TargetSpec) -> int:
         """Return the number of output units that the model needs, which is the number of elements in a target."""

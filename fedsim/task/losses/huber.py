@@ -24,7 +24,7 @@ class Huber(ElementwiseLoss):
     delta: Annotated[float, Gt(0)] = 1.0
     """The error above which the loss is linear instead of quadratic."""
 
-    def compute_elementwise(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_loss_per_element(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the Huber loss between each output and its target."""
         from torch.nn.functional import huber_loss
 

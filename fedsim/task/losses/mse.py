@@ -18,7 +18,7 @@ class Mse(ElementwiseLoss):
     kind: Literal["mse"] = "mse"
     has_analytic_gradient: ClassVar[bool] = True
 
-    def compute_elementwise(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_loss_per_element(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the squared difference between each output and its target."""
         return (output - y).square()
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core import TargetSpec
 from fedsim.core.input_fields import IGNORE_INDEX
-from fedsim.task.loss import MaskableLoss, OutputKind
+from fedsim.task.loss import OutputKind, TokenMaskingLoss
 from fedsim.task.token_masking import select_unmasked_tokens, trim_target_padding
 
 if TYPE_CHECKING:
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True)
-class TokenCrossEntropy(MaskableLoss):
+class TokenCrossEntropy(TokenMaskingLoss):
     """Softmax cross-entropy for token sequences, averaged over all tokens whose target is not -100.
 
     The model returns logits of the shape (batch, length, vocabulary).

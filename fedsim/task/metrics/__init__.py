@@ -24,10 +24,10 @@ def get_catalog() -> Mapping[str, type[Any]]:
     return discover_config_classes(__name__, __path__, "kind")
 
 
-def expand_metric_name(short_name: str) -> dict[str, Any]:
+def parse_metric_short_name(short_name: str) -> dict[str, Any]:
     """Convert a metric's short name, such as `top_5`, to the equivalent mapping of options.
 
-    >>> expand_metric_name("accuracy"), expand_metric_name("top_5")
+    >>> parse_metric_short_name("accuracy"), parse_metric_short_name("top_5")
     ({'kind': 'accuracy'}, {'kind': 'top_k', 'k': 5})
     """
     match = re.fullmatch(r"top_([1-9][0-9]{0,5})", short_name, re.ASCII)
@@ -44,6 +44,6 @@ def find_configured_metric(name: str) -> Any:
 
 def find_builtin_metric(name: str) -> Any:
     """Return the built-in metric with a name such as `top_5`, or None if there is none."""
-    options = expand_metric_name(name)
+    options = parse_metric_short_name(name)
     cls = get_catalog().get(options.pop("kind"))
     return None if cls is None or name == "top_k" else cls(**options)

@@ -23,7 +23,7 @@ def check_client_model_dtype(strategy: Any, memory: MemoryOptions) -> ProblemIte
 
 
 @register_check("uplink", for_each_strategy=True)
-def check_client_model_compression(strategy: Any, uplink: Any) -> ProblemIterator:
+def reject_compression_with_client_models(strategy: Any, uplink: Any) -> ProblemIterator:
     """Reject update compression for strategies whose clients keep training while they are unavailable.
 
     The server does not have the models that these clients started from, so it could not decode their updates.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from fedsim.core import LocalTrainingConfig
-from fedsim.core.clusters import ClusterRule
+from fedsim.core.clusters import ClusteredStrategy
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 
@@ -21,14 +21,14 @@ def check_per_cluster_aggregation_rules(
     others = {name: section for name, section in sections.items() if name not in ("model", "probe", "compare")}
     paths = [("strategy",), *(("compare", str(number)) for number, _ in enumerate(sections.get("compare") or ()))]
     for prefix, strategy in zip(paths, (sections.get("strategy"), *(sections.get("compare") or ())), strict=True):
-        if isinstance(strategy, ClusterRule):
+        if isinstance(strategy, ClusteredStrategy):
             for path, message in check({**others, "strategy": strategy.inner}):
                 yield (*prefix, "inner", *path[1:]) if path[0] == "strategy" else path, message
 
 
 def _is_clustered_strategy(strategy: Any) -> bool:
     # An inline isinstance would narrow the type to the base class, which has no `name`.
-    return isinstance(strategy, ClusterRule)
+    return isinstance(strategy, ClusteredStrategy)
 
 
 @register_check("engine.kind=flower")
@@ -58,11 +58,15 @@ def check_number_of_initial_models(data: Any, model: Any, strategy: Any) -> Prob
             "lists several initial models, which only gossip and clustered strategies support; "
             f"for {strategy.name}, give one list of numbers",
         )
-    elif _is_clustered_strategy(strategy) and len(model.initial_points) != strategy.num_initial_models:
+    elif _is_clustered_strategy(strategy) and len(model.initial_parameter_vectors) != strategy.num_initial_models:
         text = f"takes one starting point for each of its models ({strategy.num_initial_models})"
-        yield ("model", "init"), f"{strategy.name} {text}, got {len(model.initial_points)}"
-    elif strategy.name == "gossip" and data.num_clients is not None and len(model.initial_points) != data.num_clients:
+        yield ("model", "init"), f"{strategy.name} {text}, got {len(model.initial_parameter_vectors)}"
+    elif (
+        strategy.name == "gossip"
+        and data.num_clients is not None
+        and len(model.initial_parameter_vectors) != data.num_clients
+    ):
         yield (
             ("model", "init"),
-            f"give one starting point per client ({data.num_clients}), got {len(model.initial_points)}",
+            f"give one starting point per client ({data.num_clients}), got {len(model.initial_parameter_vectors)}",
         )

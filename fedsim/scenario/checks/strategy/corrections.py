@@ -19,7 +19,7 @@ from fedsim.task import LearningTask
 
 
 @register_check("strategy.correction", "strategy.get_correction()", for_each_strategy=True)
-def check_correction_is_compatible(
+def check_drift_correction_is_compatible(
     strategy: Any, client: LocalTrainingConfig, participation: Participation, memory: MemoryOptions
 ) -> ProblemIterator:
     """Check that a client drift correction works with the aggregation rule, local training and participation."""
@@ -56,7 +56,7 @@ def check_full_participation(
 
 
 @register_check("strategy.correction", "strategy.get_correction()", for_each_strategy=True)
-def check_correction_gets_plain_averaging(strategy: Any) -> ProblemIterator:
+def require_averaging_for_drift_correction(strategy: Any) -> ProblemIterator:
     """Require plain averaging on the server if the client drift correction assumes it.
 
     Server options that make the new global model differ from the average of the client models are rejected.
