@@ -27,7 +27,7 @@ def no_pause() -> None:
 def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[list[float], int]:
     """Run a workload in fedsim. A round ends when its event is emitted, so all work between rounds counts."""
     from fedsim.api import read
-    from fedsim.backends.processes.prestart import prestart_fork_server
+    from fedsim.backends.processes.fork_server_prestart import prestart_fork_server
     from fedsim.metrics.events import Event, RoundDone
     from fedsim.metrics.sinks.base import Sink
 

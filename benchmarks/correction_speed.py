@@ -20,7 +20,7 @@ from benchmarks.workloads import WORKLOADS, Workload
 from fedsim.backends.host import HostSettings
 from fedsim.backends.serial import SerialGrid
 from fedsim.core import Population, Rule
-from fedsim.core.sums import DELTA
+from fedsim.core.aggregation_requests import DELTA
 from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.corrections.feddyn import FedDyn
 from fedsim.strategies.corrections.scaffold import Scaffold

@@ -27,7 +27,7 @@ from fedsim.clients.gossip.model_averaging import (
 )
 from fedsim.core import EnvironmentInfo, Layout
 from fedsim.graphs.topology import Regular
-from fedsim.strategies.peers.mixing import build_mixing_matrix
+from fedsim.strategies.peers.mixing_matrix import build_mixing_matrix
 
 VARIANTS: dict[str, dict[str, Any]] = {
     "plain": {"preset": "plain"},

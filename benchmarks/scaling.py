@@ -20,7 +20,7 @@ import numpy as np
 from flwr.app import ConfigRecord, Message, RecordDict
 
 import fedsim
-from fedsim.backends import arrays, records
+from fedsim.backends import flower_arrays, flower_records
 from fedsim.backends.grid import NodeGrid
 from fedsim.core import Population, Reply
 from fedsim.engine.round.metrics import count_reply_bytes
@@ -45,12 +45,12 @@ class Echo(NodeGrid):
     def submit_messages(self, batch: dict[str, Message]) -> None:
         """Record the task that was sent to each node."""
         self._tasks.update(
-            {k: (self.get_destination_node(m), records.decode_task(m.content)) for k, m in batch.items()}
+            {k: (self.get_destination_node(m), flower_records.decode_task(m.content)) for k, m in batch.items()}
         )
 
     def gather_replies(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
         """Return the precomputed reply to each message."""
-        return {key: records.encode_reply(self._reply(*self._tasks.pop(key))) for key in message_ids}
+        return {key: flower_records.encode_reply(self._reply(*self._tasks.pop(key))) for key in message_ids}
 
     def _reply(self, node: int, task: Any) -> Reply:
         statistics = {"clients": 1.0, "examples": 1.0, "loss": 1.0, "delta_square": 1.0}
@@ -77,7 +77,7 @@ def measure(nodes: int, size: int) -> tuple[float, float, float]:
     for round in range(1, ROUNDS + 1):
         began = time.perf_counter()
         assert strategy.state is not None
-        model = arrays.build_array_record(params=strategy.state.params)
+        model = flower_arrays.build_array_record(params=strategy.state.params)
         sent = list(strategy.configure_train(round, model, ConfigRecord(), grid))
         asked = time.perf_counter()
         replies = list(grid.send_and_receive(sent))

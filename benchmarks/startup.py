@@ -47,7 +47,7 @@ def first_round(engine: str, began: float) -> None:
     """Run the quickstart's first round. Print the seconds from `began` until it starts, and Ray's part of them."""
     from contextlib import nullcontext
 
-    from fedsim.backends.processes.prestart import prestart_fork_server
+    from fedsim.backends.processes.fork_server_prestart import prestart_fork_server
     from fedsim.scenario import load
     from fedsim.system.garbage_collection import raise_gc_threshold
 

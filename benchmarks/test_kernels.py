@@ -20,7 +20,7 @@ from fedsim.clients.gossip.model_averaging import (
 )
 from fedsim.clients.training import Trainer
 from fedsim.core import EnvironmentInfo, Layout, LinearSum
-from fedsim.core.sums import combine_node_replies
+from fedsim.core.aggregation_requests import combine_node_replies
 from fedsim.metrics import RoundDone, RunStarted
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.markov import Markov

@@ -30,10 +30,10 @@ from fedsim.clients.node import COMPLETED_ROUNDS, Node, PreparedTrainingTask
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.update_validation import UpdateValidatingTrainer
 from fedsim.core import Failure, Reply, Task
+from fedsim.core.aggregation_requests import LinearSum, SumRequest, add_training_statistics, join_partial_replies
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, NO_INSTRUCTIONS, ClientInstructions, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import AsyncTrainingJobs, ClientTrainingJob
-from fedsim.core.sums import LinearSum, SumRequest, add_training_statistics, join_partial_replies
 
 EARLY_UPDATES, EARLY_STATISTICS = "trained ahead", "statistics of trained ahead"
 """The names of the stores for updates that were computed before their arrival, and for their training statistics."""

@@ -13,7 +13,7 @@ import numpy.typing as npt
 from fedsim.clients import gpu
 from fedsim.clients.evaluation import EvaluationChunkResults, EvaluationRunner, Evaluator
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.selection import count_clients_fitting_in_memory
+from fedsim.clients.kernels.kernel_selection import count_clients_fitting_in_memory
 from fedsim.core import ClientData, Examples, LocalTrainingConfig, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.task import TaskMetric

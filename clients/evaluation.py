@@ -27,14 +27,14 @@ from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientData, Examples, FedsimError, LocalTrainingConfig, ScenarioError, TargetSpec, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
-from fedsim.core.input_fields import find_input_fields
+from fedsim.core.model_input_fields import find_input_fields
 from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
 from fedsim.models.modules.buffers import ModuleBuffers
 from fedsim.models.modules.building import build_model, build_parameter_layout, list_trainable_parameters
-from fedsim.models.modules.output_check import check_model_output, format_model_name, reject_stateful_loss
+from fedsim.models.modules.model_output_check import check_model_output, format_model_name, reject_stateful_loss
 from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
 from fedsim.plugins.errors import locate_error_in_user_code, wrap_user_error
 from fedsim.plugins.randomness import rejecting_unseeded_generators

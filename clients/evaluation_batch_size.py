@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
-from fedsim.models.modules.tensor_snapshot import restoring_module_tensors
+from fedsim.models.modules.restore_after_forward import restoring_module_tensors
 
 DEFAULT_BATCH_SIZE = 512
 MAX_DEFAULT_BATCH_BYTES = 512 << 20

@@ -26,19 +26,29 @@ from fedsim.clients.custom.client_states import ClientStateStore
 from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.device_arrays import CPU, TrainingDevice
 from fedsim.clients.evaluation import EvaluationChunkResults, EvaluationJob, Evaluator
-from fedsim.clients.hooks import ClientHookRunner
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.lane_batching import Lane, LazyLaneTrainingResults
 from fedsim.clients.memory import Memory
-from fedsim.clients.paused_parameters import ParametersFrozenThisRound
+from fedsim.clients.parameters_frozen_per_round import ParametersFrozenThisRound
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import PersonalTrainer
-from fedsim.clients.random_projection import RandomProjection
 from fedsim.clients.storage_formats import Rows
+from fedsim.clients.strategy_hooks import ClientHookRunner
 from fedsim.clients.training import Trainer
+from fedsim.clients.update_random_projection import RandomProjection
 from fedsim.clients.update_validation import FaultInjector, UpdateValidatingTrainer
 from fedsim.clients.uplink_compression import LAST_SENT_ROUND, UplinkCompressor, UplinkSettings
 from fedsim.core import ClientHooks, Failure, Reply, Task
+from fedsim.core.aggregation_requests import (
+    BUFFERS,
+    DELTA,
+    ROUNDING_ERROR_PREFIX,
+    ClientBatchVectors,
+    LinearSum,
+    SumScope,
+    Total,
+    Vector,
+)
 from fedsim.core.client_hooks import (
     NO_ADJUSTMENTS,
     NO_INSTRUCTIONS,
@@ -49,16 +59,6 @@ from fedsim.core.client_hooks import (
 )
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import LORA_CARRY_FACTORS, PAYLOAD_BYTES
-from fedsim.core.sums import (
-    BUFFERS,
-    DELTA,
-    ROUNDING_ERROR_PREFIX,
-    ClientBatchVectors,
-    LinearSum,
-    SumScope,
-    Total,
-    Vector,
-)
 from fedsim.models.lora import Lora
 from fedsim.models.lora.factors import mask_parameters_frozen_in_round
 

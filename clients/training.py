@@ -14,39 +14,39 @@ import torch
 
 from fedsim.clients import batches
 from fedsim.clients.augment import check_image_shape
+from fedsim.clients.custom.flat_vector_module import FlatVectorModule
 from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomTrainingInputs, UserTrainingCodeKernel
-from fedsim.clients.custom.model import FlatVectorModule
 from fedsim.clients.device_arrays import view_tensor_as_array
 from fedsim.clients.kernels import Kernel, LaneResult
 from fedsim.clients.kernels.convolution import ConvnetTrainingStepper, ConvolutionKernel, OptimizedConvSequentialKernel
+from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult, check_custom_model
 from fedsim.clients.kernels.data_loading import (
     ExampleSource,
     copy_to_tensor,
     create_example_source,
     may_apply_random_transforms,
 )
-from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.lane_batching import ClientsToLanesSplitter
-from fedsim.clients.kernels.module_check import CustomModelCheckResult, check_custom_model
-from fedsim.clients.kernels.quadratic import QuadraticKernel
-from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
-from fedsim.clients.kernels.selection import (
+from fedsim.clients.kernels.kernel_selection import (
     KernelChoice,
     choose_convolution_kernel,
     choose_kernel,
     count_clients_fitting_in_memory,
 )
+from fedsim.clients.kernels.lane import LaneKernel
+from fedsim.clients.kernels.lane_batching import ClientsToLanesSplitter
+from fedsim.clients.kernels.quadratic import QuadraticKernel
+from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked_mlp import MlpTrainingStepper
 from fedsim.clients.kernels.vmap import VmapTrainingStepper
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.core import CapacityError, ClientData, Layout, LocalTrainingConfig, ScenarioError, TargetSpec, rng
+from fedsim.core.aggregation_requests import Vector
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.input_fields import find_input_fields
 from fedsim.core.local_training import TUNED_KERNELS
+from fedsim.core.model_input_fields import find_input_fields
 from fedsim.core.parameter_roles import ParameterRoles
-from fedsim.core.sums import Vector
 from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.lora import find_lora

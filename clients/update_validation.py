@@ -15,8 +15,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients import gpu
+from fedsim.clients.custom.flat_vector_module import describe_nonfinite_entries
 from fedsim.clients.custom.kernel import CustomTrainingInputs
-from fedsim.clients.custom.model import describe_nonfinite_entries
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
 from fedsim.clients.training_timeout import ClientTimeoutError, enforce_deadline

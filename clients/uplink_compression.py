@@ -33,8 +33,8 @@ import numpy.typing as npt
 from fedsim.clients.memory import Memory
 from fedsim.clients.storage_formats import Ids, Rows
 from fedsim.core import rng
+from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.codec import VALUE_BYTES, Codec
-from fedsim.core.sums import DELTA
 from fedsim.strategies.lr_rescaling import Rates, compute_lr_ratio
 
 ERROR_MEMORY_PREFIX = "uplink."

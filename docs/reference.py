@@ -20,7 +20,7 @@ from markdown.extensions.toc import slugify
 from fedsim import participation, strategies
 from fedsim.cli import COMMANDS
 from fedsim.cli.commands import LazyCommandGroup
-from fedsim.core import personal
+from fedsim.core import personalization
 from fedsim.metrics import FACTS, METRICS, Metric
 from fedsim.optimizers.server import get_catalog as transforms
 from fedsim.participation.devices import Devices
@@ -151,7 +151,7 @@ def build_pages() -> dict[str, str]:
     """Return the text of each reference page, keyed by its path relative to `docs`."""
     rules = {name: import_module(cls.__module__) for name, cls in strategies.get_catalog().items()}
     correction_modules = {name: import_module(cls.__module__) for name, cls in corrections.get_catalog().items()}
-    personal_modules = {name: import_module(cls.__module__) for name, cls in personal.get_catalog().items()}
+    personal_modules = {name: import_module(cls.__module__) for name, cls in personalization.get_catalog().items()}
     optimizers = {kind: import_module(cls.__module__) for kind, cls in transforms().items()}
     environment = {
         "## Processes": {f"kind: {name}": cls for name, cls in participation.get_catalog().items()},

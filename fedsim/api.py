@@ -123,7 +123,7 @@ def run(
         run.rounds.query("metric == 'test_accuracy'").plot(x="round", y="value")
     """
     _reject_call_during_import()
-    from fedsim.backends.processes.prestart import prestart_fork_server
+    from fedsim.backends.processes.fork_server_prestart import prestart_fork_server
     from fedsim.engine.round.callbacks import Callbacks
 
     scenario, user_callbacks = read(source, overrides), Callbacks.from_argument(callbacks)

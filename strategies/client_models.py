@@ -8,9 +8,9 @@ from typing import ClassVar
 
 import numpy as np
 
+from fedsim.core.aggregation_requests import UNSENT_PREFIX
 from fedsim.core.client_hooks import OWN_MODEL, ClientHookInputs, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Ids, Parameters, Population, Rule, Vector
-from fedsim.core.sums import UNSENT_PREFIX
 
 OFFSET = UNSENT_PREFIX + "offset"
 """The name of the vector x_i - x, a client's own model minus the server's. It shares an upload with the update."""

@@ -21,8 +21,8 @@ from typing import Annotated, ClassVar, Literal
 
 from annotated_types import Gt, Le
 
+from fedsim.core.aggregation_requests import MODEL_LAG
 from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rule, Sums, Vector
-from fedsim.core.sums import MODEL_LAG
 from fedsim.strategies.staleness import AnyStalenessWeight
 from fedsim.strategies.staleness.polynomial import Polynomial
 

@@ -38,9 +38,9 @@ from fedsim.core.contracts import Ids
 from fedsim.core.state_serialization import SAVED_AS
 from fedsim.graphs.graph import Graph
 from fedsim.graphs.topology import AnyTopology, EdgeList, Ring
-from fedsim.strategies.peers import mixing
-from fedsim.strategies.peers.asynchronous import AsynchronousGossip, ClientTrainingSchedule, PendingMessages
-from fedsim.strategies.peers.mixing import MixingMethod, SparseMixingMatrix, VarianceTarget
+from fedsim.strategies.peers import mixing_matrix
+from fedsim.strategies.peers.asynchronous_gossip import AsynchronousGossip, ClientTrainingSchedule, PendingMessages
+from fedsim.strategies.peers.mixing_matrix import MixingMethod, SparseMixingMatrix, VarianceTarget
 
 PRESETS: Mapping[str, Mapping[str, Any]] = {
     "plain": {"correction": "none"},
@@ -189,7 +189,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
         arrived = pending.arrival <= round
         merging = arrived & self._find_messages_ready_to_average(pending, arrived, world.num_clients, present)
         merged = pending.select(np.flatnonzero(merging))
-        rows = mixing.build_mixing_matrix(
+        rows = mixing_matrix.build_mixing_matrix(
             merged.receivers,
             merged.senders,
             merged.sent,

@@ -10,7 +10,7 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.custom.model import FlatVectorModule
+from fedsim.clients.custom.flat_vector_module import FlatVectorModule
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments

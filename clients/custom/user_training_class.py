@@ -16,10 +16,10 @@ from fedsim.clients import gpu
 from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.batches import draw_batches
 from fedsim.clients.custom.client_states import UnserializableStateError, deserialize_state, serialize_state
+from fedsim.clients.custom.flat_vector_module import FlatVectorModule
+from fedsim.clients.custom.global_state_check import forbid_shared_state_changes
 from fedsim.clients.custom.kernel import BroadcastVectors, CustomTrainingResult, convert_user_metrics_to_floats
-from fedsim.clients.custom.model import FlatVectorModule
 from fedsim.clients.custom.random_generators import temporarily_seed_random_generators
-from fedsim.clients.custom.state_guard import forbid_shared_state_changes
 from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.data_loading import ExampleSource, copy_to_tensor, create_example_source
 from fedsim.compression import Codec

@@ -29,7 +29,7 @@ from fedsim.clients.update_validation import FaultInjector, UpdateValidatingTrai
 from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.state_serialization import save_arrays
-from fedsim.strategies.peers.mixing import SparseMixingMatrix
+from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix
 
 Models = npt.NDArray[np.float32]
 

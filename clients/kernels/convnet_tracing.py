@@ -40,7 +40,7 @@ from fedsim.models.modules import input_output_hooks, random_generators
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.fx_tracing import trace
 from fedsim.models.modules.pooling import store_channels_last
-from fedsim.models.modules.tensor_snapshot import restoring_module_tensors
+from fedsim.models.modules.restore_after_forward import restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
 
 _TRIAL_SEED = 1

@@ -30,12 +30,12 @@ from fedsim.clients.kernels.conv_layers import (
 )
 from fedsim.clients.kernels.convnet_tracing import TracedLayerSequence, trace_module_into_layer_sequence
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
-from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.building import list_trainable_parameters
-from fedsim.models.modules.tensor_snapshot import restoring_module_tensors
+from fedsim.models.modules.restore_after_forward import restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task.losses.cross_entropy import CrossEntropy
 

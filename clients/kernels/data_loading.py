@@ -21,7 +21,7 @@ from torch import Tensor
 from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.batches import Batches
 from fedsim.clients.device_arrays import get_gpu_tensor, upload_to_gpu
-from fedsim.clients.kernels.prefetch import prefetch_batches
+from fedsim.clients.kernels.batch_prefetching import prefetch_batches
 from fedsim.core import CapacityError, ClientData, Examples
 from fedsim.core.contracts import Ids
 from fedsim.data import Partitioned

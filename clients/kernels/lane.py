@@ -24,13 +24,13 @@ from fedsim.clients.kernels.data_loading import (
     copy_to_tensor,
     create_example_source,
 )
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.stacked_parameters import (
     StackedClientParameters,
     flatten_optimizer_state,
     unflatten_optimizer_state,
 )
 from fedsim.clients.kernels.step_hook import TrainingStepWithHook
-from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core import ClientData, Layout, LocalTrainingConfig
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters

@@ -30,6 +30,7 @@ from fedsim.clients.device_arrays import view_array_as_tensor, view_tensor_as_ar
 from fedsim.clients.kernels.base import Kernel, LaneResult
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches, as_readonly_tensor, may_apply_random_transforms
 from fedsim.clients.kernels.lane import LaneKernel
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.stacked_mlp import (
     MlpTrainingStepper,
     MultiLaneCrossEntropy,
@@ -37,7 +38,6 @@ from fedsim.clients.kernels.stacked_mlp import (
     find_examples_left_over_by_simd,
 )
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
-from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core import Layout
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters

@@ -12,12 +12,12 @@ import numpy.typing as npt
 import torch
 
 from fedsim.clients.kernels.base import LaneResult
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.stacked_parameters import (
     StackedClientParameters,
     flatten_optimizer_state,
     unflatten_optimizer_state,
 )
-from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core import LocalTrainingConfig, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, LocalStep, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters

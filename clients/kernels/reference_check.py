@@ -18,15 +18,15 @@ from torch import Tensor, nn
 from torch.optim.sgd import sgd
 
 from fedsim.clients.kernels.base import Kernel
-from fedsim.clients.kernels.module_check import summarize_error
-from fedsim.clients.kernels.selection import KernelChoice
+from fedsim.clients.kernels.custom_model_check import summarize_error
+from fedsim.clients.kernels.kernel_selection import KernelChoice
 from fedsim.clients.kernels.sequential import derive_step_seed
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.data import Partitioned
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers
 from fedsim.models.modules.building import list_trainable_parameters
-from fedsim.models.modules.tensor_snapshot import add_noise_to_weights, restoring_module_tensors
+from fedsim.models.modules.restore_after_forward import add_noise_to_weights, restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
 

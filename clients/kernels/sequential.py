@@ -23,6 +23,7 @@ from fedsim.clients.kernels.data_loading import (
     create_example_source,
 )
 from fedsim.clients.kernels.gradient_accumulation import accumulate_gradients, compute_model_output
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.stacked_parameters import (
     StackedClientParameters,
     flatten_optimizer_state,
@@ -30,7 +31,6 @@ from fedsim.clients.kernels.stacked_parameters import (
     unflatten_optimizer_state,
 )
 from fedsim.clients.kernels.step_hook import call_step_hook
-from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core import ClientData, Layout, LocalTrainingConfig, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, StepHook, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters

@@ -31,8 +31,8 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
-from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core import Layout
 from fedsim.task import Loss
 from fedsim.task.losses.cross_entropy import CrossEntropy

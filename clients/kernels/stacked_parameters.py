@@ -11,7 +11,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from fedsim.clients.kernels.step_settings import OptimizerStepSettings
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.optimizers import Optimizer
 from fedsim.optimizers.adaptive_lr import (
     AdaptiveLrScheduler,

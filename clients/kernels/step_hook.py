@@ -14,8 +14,8 @@ from torch import Tensor
 
 from fedsim.clients.device_arrays import view_tensor_as_array
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches, copy_to_tensor
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
-from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core.client_hooks import LocalStep, Rows, StepHook
 from fedsim.core.contracts import Ids
 

@@ -10,8 +10,8 @@ from torch.func import grad_and_value, vmap
 
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters, make_gradients_writable
-from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.models.modules.tied_weights import call_with_parameters
 from fedsim.task import Loss
 

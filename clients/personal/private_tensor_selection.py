@@ -10,7 +10,7 @@ from torch import nn
 
 from fedsim.core import Layout, ScenarioError
 from fedsim.core.parameter_roles import ParameterRoles
-from fedsim.core.personal import ModelParts, PersonalMethod
+from fedsim.core.personalization import ModelParts, PersonalMethod
 
 HEAD_NAMES = ("head", "classifier")
 """A submodule with one of these names is taken to be the model's head, even if it is not the last layer."""

@@ -12,7 +12,7 @@ from fedsim.clients.storage_formats import Rows
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Parameters
 from fedsim.core.parameter_roles import ParameterRoles
-from fedsim.core.personal import PersonalMethod
+from fedsim.core.personalization import PersonalMethod
 
 PERSONAL_STATE = "personal"
 """The name of the store that holds each client's personalization state."""

@@ -37,7 +37,7 @@ from fedsim.clients.training import Trainer, check_update_clipping
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters, Vector
-from fedsim.core.personal import PersonalMethod
+from fedsim.core.personalization import PersonalMethod
 from fedsim.models import Model
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 from fedsim.plugins.extension_point import PluginConfig

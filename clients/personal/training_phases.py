@@ -16,7 +16,7 @@ from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, rng
 from fedsim.core.client_hooks import StepHook, TrainingAdjustments
 from fedsim.core.contracts import Ids
-from fedsim.core.personal import override_epochs_or_steps
+from fedsim.core.personalization import override_epochs_or_steps
 
 
 def derive_batch_seed(seed: int, batches: str | None) -> int:

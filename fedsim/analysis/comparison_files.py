@@ -9,7 +9,7 @@ from fedsim.analysis.comparison import Comparison, build_comparison_tables, buil
 from fedsim.analysis.figures import render_panels_png
 from fedsim.analysis.page.page import HtmlReportSection, page
 from fedsim.analysis.tuning import TUNING_FILE as TUNING
-from fedsim.metrics.csv_text import escape_text_cells
+from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write
 from fedsim.system.terminal import escape_control_characters

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.analysis.run_grouping import RunGroupingMetadata
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
-from fedsim.plugins.suggestions import did_you_mean
+from fedsim.plugins.typo_suggestions import did_you_mean
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -121,7 +121,7 @@ def find_database_with_all_metrics(folder: Path, summary: Mapping[str, Any]) -> 
 
     Returns None if the run has no database, or if some of its metrics are still waiting to be written.
     """
-    from fedsim.metrics.outputs import locate_database_from_summary
+    from fedsim.metrics.output_paths import locate_database_from_summary
     from fedsim.metrics.spool import SPOOL_FILE
 
     return None if (folder / SPOOL_FILE).exists() else locate_database_from_summary(folder, summary)
@@ -219,7 +219,7 @@ def choose_results_database(arguments: Sequence[str], store: str | None) -> str:
 
 def resolve_database_location(store: str | Path) -> str | Path:
     """Return the file or URL of the results database, given that file or URL, its folder, or a run or study folder."""
-    from fedsim.metrics.outputs import locate_database_from_summary
+    from fedsim.metrics.output_paths import locate_database_from_summary
     from fedsim.metrics.summary import read_summary
 
     if "://" in str(store):

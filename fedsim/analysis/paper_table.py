@@ -18,7 +18,7 @@ from fedsim.analysis.paired_statistics import (
     compute_median_rounds_to_target,
     paired_difference,
 )
-from fedsim.metrics.csv_text import escape_text_cells
+from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.metrics.registry import format_unit, get_display_name
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ import numpy as np
 from flwr.app import ArrayRecord, MetricRecord, RecordDict
 from flwr.supercore.differential_privacy import KEY_CLIPPING_NORM, KEY_NORM_BIT, compute_adaptive_clip_model_update
 
-from fedsim.backends import arrays, records
+from fedsim.backends import flower_arrays, flower_records
 from fedsim.core import Failure, Layout
 from fedsim.core.contracts import Parameters
 from fedsim.core.messages import BUFFERS
@@ -22,7 +22,7 @@ PROXIMAL_MU = "proximal-mu"
 
 def params_to_named_arrays(layout: Layout, params: Parameters) -> ArrayRecord:
     """Return a flat parameter vector as one Flower array per tensor."""
-    return arrays.build_array_record(**layout.split_into_views(params))
+    return flower_arrays.build_array_record(**layout.split_into_views(params))
 
 
 @dataclass(frozen=True)
@@ -74,10 +74,10 @@ def encode_train_reply(
         metrics[KEY_NORM_BIT] = int(clipped)
     content = RecordDict({ARRAYS: params_to_named_arrays(layout, trained[0]), METRICS: MetricRecord(metrics)})
     if buffers is not None and len(buffers):
-        content[BUFFERS] = arrays.build_array_record(**{BUFFERS: buffers})
+        content[BUFFERS] = flower_arrays.build_array_record(**{BUFFERS: buffers})
     return content
 
 
 def encode_client_failure(failure: Failure) -> RecordDict:
     """Encode the reply of a client that failed. fedsim removes such replies before Flower's strategy aggregates."""
-    return records.encode_node_command("failed", asdict(failure))
+    return flower_records.encode_node_command("failed", asdict(failure))

@@ -14,16 +14,16 @@ from typing import Any
 import numpy as np
 from flwr.app import RecordDict
 
-from fedsim.backends import pickling
+from fedsim.backends import flower_record_pickling
+from fedsim.backends.flower_records import decode_node_command, encode_node_command
 from fedsim.backends.host import HostSettings, PublishedModels
-from fedsim.backends.records import decode_node_command, encode_node_command
 from fedsim.clients import reproducible_numerics
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.node import GossipNode
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientData
-from fedsim.strategies.peers.mixing import SparseMixingMatrix
-from fedsim.system.remote_folder import call_node_with_remote_checkpoint
+from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix
+from fedsim.system.remote_checkpoint_folder import call_node_with_remote_checkpoint
 
 
 class GossipHost:
@@ -34,7 +34,7 @@ class GossipHost:
 
     def __init__(self, plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> None:
         reproducible_numerics.set_reproducible_numerics(plan.device)
-        pickling.register_record_picklers()
+        flower_record_pickling.register_record_picklers()
         peers = plan.gossip
         assert peers is not None, "a gossip host needs `plan.peers`"
         self.plan = plan

@@ -18,8 +18,8 @@ from flwr.supercore.task_identity import TaskIdentity
 
 from fedsim.clients import gpu
 from fedsim.core import Reply, Task
+from fedsim.core.aggregation_requests import DELTA, Vector
 from fedsim.core.errors import HostLostError as HostLostError
-from fedsim.core.sums import DELTA, Vector
 
 FIRST_NODE_ID = 1
 """A node's Flower id is this plus its number. The ids are fixed, so that the order of nodes is reproducible."""

@@ -34,9 +34,9 @@ from fedsim.clients.training import Trainer
 from fedsim.clients.update_validation import FaultInjector, UpdateValidatingTrainer
 from fedsim.clients.uplink_compression import UplinkSettings
 from fedsim.core import ClientData, ClientHooks, LocalTrainingConfig, PersonalMethod, Reply, Task
-from fedsim.core.sums import DELTA
+from fedsim.core.aggregation_requests import DELTA
 from fedsim.models.lora import find_lora
-from fedsim.system.remote_folder import call_node_with_remote_checkpoint
+from fedsim.system.remote_checkpoint_folder import call_node_with_remote_checkpoint
 from fedsim.task import LearningTask
 
 if TYPE_CHECKING:
@@ -174,11 +174,11 @@ class Host:
         The request is either a fedsim training task or an instruction from one of Flower's built-in strategies.
         """
         # Imported here, because worker processes that get only tasks never need to load Flower.
-        from fedsim.backends import records
+        from fedsim.backends import flower_records
 
-        if not records.is_training_task(content):
+        if not flower_records.is_training_task(content):
             return self._handle_flower_instruction(node, content)
-        return records.encode_reply(self.nodes[node].train(records.decode_task(content)))
+        return flower_records.encode_reply(self.nodes[node].train(flower_records.decode_task(content)))
 
     def _handle_flower_instruction(self, client: int, content: RecordDict) -> RecordDict:
         """Train one client for a built-in Flower strategy, and return its trained model or a failure report.
@@ -244,9 +244,9 @@ class Host:
     def train_single_client(self, node: int, request: Task | RecordDict, client: int) -> None:
         """Train one client on its own and discard the result, to find out whether that client crashes the process."""
         if not isinstance(request, Task):
-            from fedsim.backends import records
+            from fedsim.backends import flower_records
 
-            request = records.decode_task(request)
+            request = flower_records.decode_task(request)
         self.nodes[node].train_single_client(request, client)
 
     def handle_all(
@@ -264,13 +264,13 @@ class Host:
         calls = sorted(calls, key=lambda call: call[0])  # The sums must not depend on the order of arrival.
         if all(isinstance(request, Task) for _, request in calls):
             return self._train_tasks(calls), perf_counter() - began, {}
-        from fedsim.backends import pickling, records
+        from fedsim.backends import flower_record_pickling, flower_records
 
-        pickling.register_record_picklers()
-        if not all(records.is_training_task(content) for _, content in calls):
+        flower_record_pickling.register_record_picklers()
+        if not all(flower_records.is_training_task(content) for _, content in calls):
             return [self.handle(node, content) for node, content in calls], perf_counter() - began, {}
-        replies = self._train_tasks([(node, records.decode_task(content)) for node, content in calls])
-        return [records.encode_reply(reply) for reply in replies], perf_counter() - began, {}
+        replies = self._train_tasks([(node, flower_records.decode_task(content)) for node, content in calls])
+        return [flower_records.encode_reply(reply) for reply in replies], perf_counter() - began, {}
 
     def _train_tasks(self, tasks: Sequence[tuple[int, Task]]) -> list[Reply]:
         started = [self.nodes[node].begin_task(task) for node, task in tasks]

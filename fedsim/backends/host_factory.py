@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from fedsim.backends.host import Host, HostSettings
 from fedsim.clients import gpu, reproducible_numerics
-from fedsim.clients.kernels.selection import LANE_BYTES
+from fedsim.clients.kernels.kernel_selection import LANE_BYTES
 from fedsim.core import ClientData
 from fedsim.task.plugin import move_loss_or_metric_to_device
 

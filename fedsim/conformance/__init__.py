@@ -9,6 +9,12 @@ True
 """
 
 from fedsim.conformance import local_training, participation
+from fedsim.conformance.aggregation_requests import (
+    check_sums_independent_of_node_split,
+    check_unbiased,
+    check_update_is_linear,
+    check_weights_independent_of_cohort,
+)
 from fedsim.conformance.codecs import CODEC_CHECKS
 from fedsim.conformance.corrections import (
     check_absent_client_state_unchanged,
@@ -27,12 +33,6 @@ from fedsim.conformance.rules import (
     check_resumable,
 )
 from fedsim.conformance.simulator import QuadraticProblem, RuleCheck, SimulationState, Verdict, simulate
-from fedsim.conformance.sums import (
-    check_sums_independent_of_node_split,
-    check_unbiased,
-    check_update_is_linear,
-    check_weights_independent_of_cohort,
-)
 from fedsim.conformance.symmetries import (
     check_client_permutation_invariance,
     check_scale_equivariance,

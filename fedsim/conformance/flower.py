@@ -14,7 +14,7 @@ from flwr.serverapp.strategy import Strategy
 from flwr.supercore.task_identity import TaskIdentity
 
 from fedsim.conformance.simulator import Verdict, set_check_name
-from fedsim.core.sums import Vector
+from fedsim.core.aggregation_requests import Vector
 from fedsim.plugins.randomness import restoring_global_generators, seed_global_random_generators
 
 StrategyFactory = Callable[[], Strategy]

@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ClientHooks, Cohort, Correction, Population, Rule
+from fedsim.core.aggregation_requests import DELTA, Vector
 from fedsim.core.client_hooks import (
     OWN_MODEL,
     OWN_MODEL_OFFSET,
@@ -25,7 +26,6 @@ from fedsim.core.client_hooks import (
     TrainingAdjustments,
 )
 from fedsim.core.contracts import Ids
-from fedsim.core.sums import DELTA, Vector
 from fedsim.plugins.extension_point import copy_value_if_passed_to_plugin
 from fedsim.plugins.randomness import get_random_generator_states
 

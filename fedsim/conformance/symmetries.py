@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from fedsim.conformance.aggregation_requests import COHORTS, build_five_client_problem
 from fedsim.conformance.simulator import (
     QuadraticProblem,
     Verdict,
@@ -13,9 +14,8 @@ from fedsim.conformance.simulator import (
     set_check_name,
     simulate,
 )
-from fedsim.conformance.sums import COHORTS, build_five_client_problem
 from fedsim.core import Rule
-from fedsim.core.sums import Vector
+from fedsim.core.aggregation_requests import Vector
 
 TOLERANCE = 1e-9
 PERMUTATION = np.array([3, 0, 4, 1, 2])

@@ -37,10 +37,10 @@ from fedsim.core.errors import (
     Problem,
     ScenarioError,
 )
-from fedsim.core.layout import Buffers, Layout
 from fedsim.core.local_training import LocalTrainingConfig
 from fedsim.core.messages import Failure, Reply, Task
-from fedsim.core.personal import ModelParts, PersonalLane, PersonalMethod
+from fedsim.core.model_layout import Buffers, Layout
+from fedsim.core.personalization import ModelParts, PersonalLane, PersonalMethod
 
 __all__ = [
     "Buffers",

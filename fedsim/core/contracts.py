@@ -22,6 +22,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Lt
 
+from fedsim.core.aggregation_requests import ClientDots, ClientRows, Dot, LinearSum, SumRequest, Sums, Vector
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL, ClientHooks, ClientInstructions
 from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.serialization import ADDED_LATER
@@ -29,7 +30,6 @@ from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.local_training import LocalTrainingConfig
 from fedsim.core.schedule import AnySchedule
 from fedsim.core.server_optimizer import ServerOptimizer
-from fedsim.core.sums import ClientDots, ClientRows, Dot, LinearSum, SumRequest, Sums, Vector
 
 __all__ = ["ClientDots", "ClientInstructions", "ClientRows", "Dot", "LinearSum", "SumRequest", "Sums", "Vector"]
 

@@ -9,9 +9,9 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.core.aggregation_requests import NodeRequest, Sums
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.sums import NodeRequest, Sums
 
 BUFFERS = "model.buffers"
 """The reserved name of the sum of the clients' buffers (b,), which is requested along with the rule's sums."""

@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple, get_args
 import numpy as np
 
 from fedsim.core.client_hooks import Rows
-from fedsim.core.layout import Buffers, Layout
+from fedsim.core.model_layout import Buffers, Layout
 
 Role = Literal["shared", "private", "frozen"]
 

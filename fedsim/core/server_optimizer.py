@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.tagged_unions import OneOf
-from fedsim.core.layout import Layout
+from fedsim.core.model_layout import Layout
 
 Vector = npt.NDArray[np.float64]
 Parameters = npt.NDArray[np.float32]

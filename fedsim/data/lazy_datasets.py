@@ -13,15 +13,15 @@ import numpy as np
 
 from fedsim.core import FedsimError
 from fedsim.data.lazy import Array, ExampleError, create_row_number_placeholders
-from fedsim.data.reading.conversion import (
+from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
+from fedsim.data.reading.dataset_to_arrays import (
     DatasetArrays,
     convert_custom_dataset_to_arrays,
     resolve_column_names,
     select_feature_columns,
     split_features_and_target,
 )
-from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
-from fedsim.plugins.content_hash import as_array, is_huggingface_dataset, is_map_style_dataset
+from fedsim.plugins.dataset_hash import as_array, is_huggingface_dataset, is_map_style_dataset
 from fedsim.plugins.errors import InvalidPluginError, format_error
 from fedsim.plugins.loader import ModuleSource
 from fedsim.plugins.randomness import (

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.data.summary import PartitionSummary
+from fedsim.data.partition_summary import PartitionSummary
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

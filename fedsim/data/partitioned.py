@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError
 from fedsim.core.data import Inputs, TargetArray
-from fedsim.core.input_fields import InputFields
+from fedsim.core.model_input_fields import InputFields
 from fedsim.data.partitions.assignment import NO_CLIENT, Ints, group_examples_by_client, shuffle_examples_within_groups
 from fedsim.data.partitions.config import PooledDataPartition
 

@@ -1,6 +1,6 @@
 """Custom datasets: a user's function, class or object that provides the examples.
 
-`fedsim.data.reading.conversion` lists the accepted forms of examples. The user's code receives its own options by name,
+`fedsim.data.reading.dataset_to_arrays` lists the accepted forms of examples. The user's code receives its own options by name,
 and any of the arguments `seed`, `folder`, `clients` and `test_fraction` that it declares.
 """
 
@@ -17,8 +17,8 @@ import numpy as np
 from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ClientData, ScenarioError
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.config.stored_input import is_loading_saved_scenario
 from fedsim.data.config import DatasetConfig
 from fedsim.data.lazy import ExampleReader, attach_lazy_example_reader
 from fedsim.data.lazy_datasets import prepare_datasets_for_lazy_loading
@@ -28,13 +28,13 @@ from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.quadratic import QuadraticData
 from fedsim.data.reading.arrays import ImageLayout, convert_to_channels_first, partition_arrays
-from fedsim.data.reading.conversion import ARRAY_NAMES, DatasetArrays, convert_custom_dataset_to_arrays
 from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
+from fedsim.data.reading.dataset_to_arrays import ARRAY_NAMES, DatasetArrays, convert_custom_dataset_to_arrays
 from fedsim.data.reading.dict_inputs import is_dict_of_inputs, pack_dict_inputs
 from fedsim.data.reading.normalization import Normalization, normalize_data
 from fedsim.data.reading.targets import drop_masked_labels
 from fedsim.data.seeded_client_data import SeededClientData
-from fedsim.plugins.content_hash import is_array, is_dataframe, is_dataset
+from fedsim.plugins.dataset_hash import is_array, is_dataframe, is_dataset
 from fedsim.plugins.errors import InvalidPluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ClientData, Examples, ScenarioError, rng
-from fedsim.plugins.content_hash import as_array
+from fedsim.plugins.dataset_hash import as_array
 from fedsim.plugins.errors import format_error
 from fedsim.plugins.randomness import (
     UnseededError,

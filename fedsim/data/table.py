@@ -13,8 +13,8 @@ from annotated_types import Ge, Gt, Len, Lt, MinLen
 
 from fedsim.core import Examples, ScenarioError
 from fedsim.core.config.input_files import InputFile, InputPath, hash_input_file, resolve_path
+from fedsim.core.config.saved_scenarios import is_loading_run_from_old_release, is_loading_saved_scenario
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.config.stored_input import is_loading_run_from_old_release, is_loading_saved_scenario
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
 from fedsim.data.partitions import IID, AnyPoolPartition

@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.stored_input import is_loading_run_from_old_release, is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_run_from_old_release, is_loading_saved_scenario
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.token_windows import Ints, TokenWindowSplitter, encode_characters

@@ -29,10 +29,10 @@ from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
 from fedsim.core import Buffers, EnvironmentInfo, Failure, Layout, Population, Reply, Rule, ScenarioError
+from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.sums import DELTA
 from fedsim.engine.experiment import compute_objective_weights
-from fedsim.participation.resampling import is_independent_bernoulli
+from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.scenario import Scenario, from_dict
 from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.shorthands.fedprox import FedProx

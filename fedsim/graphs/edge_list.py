@@ -12,7 +12,7 @@ from fedsim.core import Problem
 from fedsim.tabular.cells import TableFormatOptions, find_matching_columns, list_table_format_candidates, read_cells
 from fedsim.tabular.errors import raise_if_file_has_problems
 from fedsim.tabular.header import SAMPLE_ROWS, drop_trailing_empty_cells, normalize_column_name
-from fedsim.tabular.records import ANY_DELIMITER, Record, is_blank_row
+from fedsim.tabular.row_readers import ANY_DELIMITER, Record, is_blank_row
 
 HEADERS = (("source", "target"), ("from", "to"), ("src", "dst"), ("u", "v"))
 """The column names by which the two ends of an edge are found among other columns."""

@@ -101,7 +101,7 @@ class MetricsConfig:
         The addresses of the database and of the service must be valid, and `token_env` requires `service`.
         """
         if self.store is not None:
-            from fedsim.metrics.address import parse_store_address
+            from fedsim.metrics.database_address import parse_store_address
 
             try:
                 parse_store_address(self.store)

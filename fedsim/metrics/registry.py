@@ -17,7 +17,7 @@ from fedsim.metrics.metric import (
     define_per_cluster_metrics,
     define_test_metric,
 )
-from fedsim.plugins.suggestions import did_you_mean
+from fedsim.plugins.typo_suggestions import did_you_mean
 from fedsim.task.metrics import configured_metrics, find_configured_metric
 
 METRICS: dict[str, Metric] = {}

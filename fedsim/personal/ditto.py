@@ -22,7 +22,7 @@ from annotated_types import Ge
 from fedsim.core.client_hooks import Rows
 from fedsim.core.contracts import Parameters
 from fedsim.core.local_training import Counts, LocalTrainingConfig
-from fedsim.core.personal import PersonalLane, PersonalMethod, override_epochs_or_steps
+from fedsim.core.personalization import PersonalLane, PersonalMethod, override_epochs_or_steps
 
 
 @dataclass(frozen=True, kw_only=True)

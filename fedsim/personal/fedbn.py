@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from fedsim.core.errors import ScenarioError
-from fedsim.core.personal import ModelParts, PersonalMethod
+from fedsim.core.personalization import ModelParts, PersonalMethod
 
 
 @dataclass(frozen=True, kw_only=True)

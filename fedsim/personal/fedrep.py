@@ -21,7 +21,7 @@ from typing import Annotated, Literal
 from annotated_types import Ge
 
 from fedsim.core.local_training import Counts, LocalTrainingConfig
-from fedsim.core.personal import ModelParts, PersonalLane, PersonalMethod, override_epochs_or_steps
+from fedsim.core.personalization import ModelParts, PersonalLane, PersonalMethod, override_epochs_or_steps
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,7 +17,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Literal
 
-from fedsim.core.personal import ModelParts, PersonalMethod
+from fedsim.core.personalization import ModelParts, PersonalMethod
 
 
 @dataclass(frozen=True, kw_only=True)

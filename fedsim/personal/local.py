@@ -16,7 +16,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from fedsim.core.personal import ModelParts, PersonalMethod
+from fedsim.core.personalization import ModelParts, PersonalMethod
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -24,7 +24,7 @@ from annotated_types import Ge, Gt
 from fedsim.core.client_hooks import LocalStep, Rows
 from fedsim.core.contracts import Parameters
 from fedsim.core.local_training import Counts, LocalTrainingConfig
-from fedsim.core.personal import PersonalLane, PersonalMethod
+from fedsim.core.personalization import PersonalLane, PersonalMethod
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.core.personal import PersonalMethod
+from fedsim.core.personalization import PersonalMethod
 from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_plugin_subclass
 from fedsim.plugins.reference import PluginRef
 

@@ -21,7 +21,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 from fedsim.compat import find_module
-from fedsim.plugins.imports import find_imports
+from fedsim.plugins.import_scanning import find_imports
 from fedsim.plugins.randomness import rejecting_unseeded_generators
 from fedsim.plugins.source_files import is_stdlib_or_site_packages_file
 

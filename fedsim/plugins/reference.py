@@ -19,7 +19,7 @@ from types import ModuleType
 from typing import Any, Literal
 
 from fedsim.core.config.input_files import resolve_path
-from fedsim.plugins.content_hash import hash_examples, hash_subset_of_examples
+from fedsim.plugins.dataset_hash import hash_examples, hash_subset_of_examples
 from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.errors import InvalidPluginError, PluginError, format_error
 from fedsim.plugins.loader import (
@@ -35,7 +35,7 @@ from fedsim.plugins.loader import (
 )
 from fedsim.plugins.source_files import is_stdlib_or_site_packages_file
 from fedsim.plugins.stale_modules import find_files_edited_since_import
-from fedsim.plugins.suggestions import did_you_mean
+from fedsim.plugins.typo_suggestions import did_you_mean
 
 OBJECT_PREFIX = "object"
 """The prefix of the reference to an object that has no source file, as in `object:Net`."""

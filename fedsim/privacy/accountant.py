@@ -35,7 +35,7 @@ from typing import Literal
 import numpy as np
 from scipy.special import gammaln, logsumexp
 
-from fedsim.core.sums import Vector
+from fedsim.core.aggregation_requests import Vector
 
 Sampling = Literal["poisson", "fixed size"]
 RDP_ORDERS: tuple[float, ...] = (

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from fedsim.core import rng
-from fedsim.core.sums import Sums
+from fedsim.core.aggregation_requests import Sums
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 import annotated_types as at
 
-from fedsim.plugins.suggestions import did_you_mean as did_you_mean
+from fedsim.plugins.typo_suggestions import did_you_mean as did_you_mean
 
 _MAX_TEXT = 60
 

@@ -12,7 +12,7 @@ from math import prod
 from typing import Any
 
 from fedsim.core import Problem, ScenarioError
-from fedsim.core.config.stored_input import is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.metrics.registry import explain_unrankable_metric
 from fedsim.plugins.reference import (
     OBJECT_PREFIX,

@@ -13,7 +13,7 @@ from fedsim.compression import AnyCodec
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf
-from fedsim.core.personal import AnyPersonalMethod, PersonalMethod
+from fedsim.core.personalization import AnyPersonalMethod, PersonalMethod
 from fedsim.data import plugin as data_plugin
 from fedsim.data.reading.validation_set import replace_test_set_with_validation_set
 from fedsim.data.table import Table

@@ -16,11 +16,11 @@ from pydantic_core import ErrorDetails
 from fedsim.core import Problem, ScenarioError, Strategy
 from fedsim.core.config.annotations import get_container_item_type, get_union_members
 from fedsim.core.config.key_aliases import resolve_field_name
-from fedsim.core.config.stored_input import is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.plugins.errors import InvalidPluginError, PluginError, running_user_code
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
 from fedsim.plugins.reference import PythonObjectInScenario
-from fedsim.plugins.suggestions import find_closest_name
+from fedsim.plugins.typo_suggestions import find_closest_name
 from fedsim.scenario.config_types import (
     ConfigKeySpec,
     ValuesAllowedForKey,

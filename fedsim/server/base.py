@@ -12,13 +12,13 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
-from fedsim.backends import arrays
+from fedsim.backends import flower_arrays
 from fedsim.backends.grid import NodeGrid, RoundWork
 from fedsim.core import Cohort, Diagnostics, Failure, Reply
 from fedsim.core.client_hooks import ClientInstructions
-from fedsim.core.coefficients import ClientUpdateCoefficients
 from fedsim.core.contracts import NO_DIAGNOSTICS, Ids, Parameters, RuleState, Vector
 from fedsim.core.state_serialization import SAVED_AS
+from fedsim.core.update_coefficients import ClientUpdateCoefficients
 
 
 @dataclass(frozen=True)
@@ -139,7 +139,7 @@ class ServerStrategy(Strategy):
     def choose_participants(self, server_round: int, grid: NodeGrid) -> RoundWork:
         """Choose the clients that take part in a round, and return the training requests for their nodes."""
         assert self.state is not None, "`initialize_state` must be called first"
-        model = arrays.build_array_record(params=self.state.params)
+        model = flower_arrays.build_array_record(params=self.state.params)
         return list(self.configure_train(server_round, model, ConfigRecord(), grid))
 
     def predict_extra_traffic_bytes(self, round: int) -> tuple[int, int] | None:
@@ -170,7 +170,9 @@ class ServerStrategy(Strategy):
         """Aggregate the clients' replies, and return the new global model and the number of participants to Flower."""
         outcome = self.step(server_round, replies)
         assert self.state is not None, "`step` sets the state"
-        return arrays.build_array_record(params=self.state.params), MetricRecord({"cohort_size": len(outcome.cohort)})
+        return flower_arrays.build_array_record(params=self.state.params), MetricRecord(
+            {"cohort_size": len(outcome.cohort)}
+        )
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid

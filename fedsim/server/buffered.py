@@ -20,14 +20,14 @@ from typing import Any
 import numpy as np
 from flwr.app import ArrayRecord, Message
 
-from fedsim.backends import records
+from fedsim.backends import flower_records
 from fedsim.backends.grid import NodeGrid, RoundWork
 from fedsim.core import Cohort, Failure, Reply, Task
+from fedsim.core.aggregation_requests import MODEL_LAG
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
 from fedsim.core.contracts import LinearSum, Parameters, SumRequest, Sums
 from fedsim.core.errors import ScenarioError
 from fedsim.core.messages import AsyncTrainingJobs, ClientTrainingJob
-from fedsim.core.sums import MODEL_LAG
 from fedsim.participation.buffered.arrival_schedule import (
     AsyncServerStepCursor,
     ServerStep,
@@ -100,7 +100,7 @@ class BufferedStrategy(RuleStrategy):
         return tasks
 
     def _build_global_model_array_record(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
-        return records.build_async_model_versions_record(next(iter(tasks.values()))) if tasks else arrays
+        return flower_records.build_async_model_versions_record(next(iter(tasks.values()))) if tasks else arrays
 
     def _snapshot_global_model(self, state: ServerState, step: ServerStep) -> ModelVersion:
         """Snapshot the current global model for the asynchronous clients that start training from it now.

@@ -16,15 +16,15 @@ import numpy.typing as npt
 from flwr.app import ArrayRecord, ConfigRecord, Message
 from flwr.serverapp import Grid
 
-from fedsim.backends import arrays as records
+from fedsim.backends import flower_arrays as records
 from fedsim.backends.grid import NodeGrid
-from fedsim.clients.random_projection import RandomProjection
+from fedsim.clients.update_random_projection import RandomProjection
 from fedsim.core import Cohort, Diagnostics, Population, Reply
-from fedsim.core.clusters import ClusterAssignment, ClusteredStrategy, ClusteringDataRequest
-from fedsim.core.coefficients import ClientUpdateCoefficients, replace_array_in_state
+from fedsim.core.aggregation_requests import DELTA, group_clients_by_node, sum_statistics_exactly
+from fedsim.core.client_clustering import ClusterAssignment, ClusteredStrategy, ClusteringDataRequest
 from fedsim.core.contracts import ConstantDuringRun, Ids, Parameters, RuleState, Vector
 from fedsim.core.state_serialization import SAVED_AS, VariableSizeState, flatten_state, pack_state, restore_state
-from fedsim.core.sums import DELTA, group_clients_by_node, sum_statistics_exactly
+from fedsim.core.update_coefficients import ClientUpdateCoefficients, replace_array_in_state
 from fedsim.server.base import LoraAggregationError, RoundResult, ServerState, ServerStrategy, sum_vectors_in_order
 from fedsim.server.strategy import RuleStrategy
 

@@ -13,14 +13,14 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from flwr.app.exception import AppExitException
 from flwr.serverapp import Grid
 
-from fedsim.backends import arrays, records
+from fedsim.backends import flower_arrays, flower_records
 from fedsim.backends.flower_strategy_messages import ARRAYS, METRICS, params_to_named_arrays
 from fedsim.backends.grid import cast_replies_to_flower_messages
 from fedsim.core import Cohort, Failure, Layout, Reply, ScenarioError
+from fedsim.core.aggregation_requests import sum_statistics_exactly
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import BUFFERS
 from fedsim.core.rng import derive_rng_key
-from fedsim.core.sums import sum_statistics_exactly
 from fedsim.models.lora.factors import AdapterLayout
 from fedsim.plugins.randomness import restoring_global_generators
 from fedsim.server.base import RoundResult, ServerState, ServerStrategy
@@ -102,8 +102,8 @@ class FlowerBuiltinStrategy(ServerStrategy):
         assert self.state is not None
         before = self.state.params
         messages = sorted(replies, key=lambda message: message.metadata.src_node_id)
-        failed = [message.content for message in messages if records.ACTION_RECORD in message.content]
-        ordered = [message for message in messages if records.ACTION_RECORD not in message.content]
+        failed = [message.content for message in messages if flower_records.ACTION_RECORD in message.content]
+        ordered = [message for message in messages if flower_records.ACTION_RECORD not in message.content]
         client_buffers = [_pop_model_buffers(message.content) for message in ordered]
         received = [
             self._convert_flower_reply(server_round, message, before[: self.layout.size]) for message in ordered
@@ -138,7 +138,7 @@ class FlowerBuiltinStrategy(ServerStrategy):
             update=params.astype(np.float64) - old if received else None,
             cohort_sum=np.sum(deltas, axis=0) if deltas else None,
             replies=tuple(received),
-            failures=tuple(Failure(**records.decode_node_command(content)[1]) for content in failed),
+            failures=tuple(Failure(**flower_records.decode_node_command(content)[1]) for content in failed),
             lora_error=adapters,
         )
         return outcome, averaged, metrics
@@ -182,7 +182,7 @@ def _seed_global_generators(seed: int, round: int) -> Iterator[None]:
 def _add_model_buffers(content: RecordDict, layout: Layout, params: Parameters) -> None:
     """Add a model's buffers, such as batch norm statistics, to a training message of the Flower strategy."""
     if layout.buffers.size:
-        content[BUFFERS] = arrays.build_array_record(**{BUFFERS: params[layout.size :]})
+        content[BUFFERS] = flower_arrays.build_array_record(**{BUFFERS: params[layout.size :]})
 
 
 def _pop_model_buffers(content: RecordDict) -> Parameters | None:

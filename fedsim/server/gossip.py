@@ -17,8 +17,8 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, MetricReco
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
+from fedsim.backends.flower_records import count_message_bytes, decode_node_command, encode_node_command
 from fedsim.backends.grid import cast_replies_to_flower_messages
-from fedsim.backends.records import count_message_bytes, decode_node_command, encode_node_command
 from fedsim.core import ClusterLostError, Cohort, EnvironmentInfo, Failure, Reply, rng
 from fedsim.core.contracts import Ids
 from fedsim.strategies.gossip import Gossip, GossipExchangeResult, GossipState

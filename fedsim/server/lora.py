@@ -12,12 +12,12 @@ from math import sqrt
 import numpy as np
 
 from fedsim.core import Cohort, Rule
+from fedsim.core.aggregation_requests import ClientRows, NodeRequest, StoredUpdatesRequest, Sums, Vector
 from fedsim.core.client_hooks import ClientInstructions
-from fedsim.core.coefficients import ClientUpdateCoefficients
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import LORA_CARRY_FACTORS
 from fedsim.core.state_serialization import pack_state, restore_state
-from fedsim.core.sums import ClientRows, NodeRequest, StoredUpdatesRequest, Sums, Vector
+from fedsim.core.update_coefficients import ClientUpdateCoefficients
 from fedsim.models.lora.factors import AdapterLayout, mask_parameters_frozen_in_round
 from fedsim.models.lora.low_rank_products import compute_squared_norm_of_product_sum, sum_matrix_products
 from fedsim.models.lora.methods.fedex import compute_aggregation_error_rank, factorize_aggregation_error

@@ -26,8 +26,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from fedsim.core.aggregation_requests import Vector
 from fedsim.core.contracts import Parameters
-from fedsim.core.sums import Vector
 from fedsim.models.lora.factors import AdapterLayout, mask_parameters_frozen_in_round
 from fedsim.models.lora.low_rank_products import (
     compute_low_rank_inner_products,

@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 from flwr.app import Message, RecordDict
 
 from fedsim.backends.grid import CollectedReplies, NodeGrid, PendingTrainingTasks, RoundWork
-from fedsim.backends.hosted_grid import WorkerPoolGrid
+from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 from fedsim.clients.node import Node
 from fedsim.core import Reply
 from fedsim.server.strategy import RuleStrategy

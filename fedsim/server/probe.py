@@ -36,17 +36,17 @@ from typing import Any, Literal, Protocol, get_args, get_origin, get_type_hints
 import numpy as np
 
 from fedsim.backends.grid import NodeGrid
-from fedsim.clients.random_projection import RandomProjection
+from fedsim.clients.update_random_projection import RandomProjection
 from fedsim.core import Cohort, Correction, EnvironmentInfo, Population, Rule, ScenarioError, rng
-from fedsim.core.coefficients import ClientUpdateCoefficients, compute_client_update_coefficients
+from fedsim.core.aggregation_requests import DELTA, Vector, group_clients_by_node
 from fedsim.core.config.serialization import format_option_value_for_label
 from fedsim.core.contracts import Ids, Parameters, RuleState
-from fedsim.core.sums import DELTA, Vector, group_clients_by_node
+from fedsim.core.update_coefficients import ClientUpdateCoefficients, compute_client_update_coefficients
 from fedsim.models.lora.factors import AdapterLayout
 from fedsim.participation.buffered.arrival_schedule import UpdateArrivalSchedule
 from fedsim.participation.buffered.schedule_lookahead import AsyncCohortLookahead
+from fedsim.participation.cohort_resampling import get_probabilities_if_clients_independent, make_cohort_sampler
 from fedsim.participation.held_out_clients import draw_held_out_clients
-from fedsim.participation.resampling import get_probabilities_if_clients_independent, make_cohort_sampler
 from fedsim.plugins.extension_point import copy_value_if_passed_to_plugin
 from fedsim.privacy.noise import GaussianSumNoise
 from fedsim.scenario import Scenario

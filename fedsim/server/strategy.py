@@ -17,20 +17,11 @@ import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType
 from flwr.serverapp import Grid
 
-from fedsim.backends import records
+from fedsim.backends import flower_records
 from fedsim.backends.grid import NodeGrid, RoundWork
 from fedsim.core import ClusterLostError, Cohort, Layout, Population, Reply, Rule, Task
-from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL_OFFSET, ClientInstructions
-from fedsim.core.coefficients import (
-    ClientUpdateCoefficients,
-    compute_client_update_coefficients,
-    replace_array_in_state,
-)
-from fedsim.core.contracts import Ids, LinearSum, Parameters, RuleState, SumRequest, Sums, Vector
-from fedsim.core.messages import BUFFERS
-from fedsim.core.state_serialization import flatten_state
-from fedsim.core.sums import BUFFERS as TRAINED_BUFFERS
-from fedsim.core.sums import (
+from fedsim.core.aggregation_requests import BUFFERS as TRAINED_BUFFERS
+from fedsim.core.aggregation_requests import (
     CORRECTION_PREFIX,
     DELTA,
     SumPlan,
@@ -39,6 +30,15 @@ from fedsim.core.sums import (
     plan_requested_update_sums,
     select_request_for_node,
     sum_statistics_exactly,
+)
+from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL_OFFSET, ClientInstructions
+from fedsim.core.contracts import Ids, LinearSum, Parameters, RuleState, SumRequest, Sums, Vector
+from fedsim.core.messages import BUFFERS
+from fedsim.core.state_serialization import flatten_state
+from fedsim.core.update_coefficients import (
+    ClientUpdateCoefficients,
+    compute_client_update_coefficients,
+    replace_array_in_state,
 )
 from fedsim.models.lora.factors import AdapterLayout
 from fedsim.plugins.errors import PluginError
@@ -170,12 +170,12 @@ class RuleStrategy(ServerStrategy):
     ) -> Iterable[Message]:
         """Choose a round's participants, and build one training message for each node that holds some of them."""
         if self.state is None:
-            self.initialize_state(arrays[records.PARAMS].numpy())
+            self.initialize_state(arrays[flower_records.PARAMS].numpy())
         tasks = self.build_node_training_tasks(server_round)
         model, node_ids = self._build_global_model_array_record(arrays, tasks), sorted(grid.get_node_ids())
         return [
             Message(
-                records.encode_task(task, model),
+                flower_records.encode_task(task, model),
                 dst_node_id=node_ids[node],
                 message_type=MessageType.TRAIN,
                 group_id=str(server_round),
@@ -189,7 +189,7 @@ class RuleStrategy(ServerStrategy):
         It holds the global model, and any other arrays that the strategy sends to all clients.
         """
         assert self._round is not None, "`build_node_training_tasks` starts a round"
-        return records.build_model_record(arrays, self._round.order)
+        return flower_records.build_model_record(arrays, self._round.order)
 
     def choose_participants(self, server_round: int, grid: NodeGrid) -> RoundWork:
         """Choose a round's participants and return their training requests, as Flower messages if nodes are remote."""
@@ -495,5 +495,5 @@ def _decode_replies(replies: Iterable[Message | Reply]) -> list[Reply]:
             continue
         if message.has_error():
             raise ClusterLostError(f"node {message.metadata.src_node_id} replied with an error: {message.error.reason}")
-        received.append(records.decode_reply(message.content))
+        received.append(flower_records.decode_reply(message.content))
     return received

@@ -17,7 +17,7 @@ from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Re
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from fedsim.service.json_limits import BodyTooComplexError, JsonTokenCounter
-from fedsim.store.ownership import ANONYMOUS_SENDER, hash_token
+from fedsim.store.run_ownership import ANONYMOUS_SENDER, hash_token
 
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
 COOKIE = "fedsim_session"

@@ -14,14 +14,14 @@ from fastapi.sse import EventSourceResponse, ServerSentEvent
 from fedsim.analysis import per_client
 from fedsim.analysis.participation import compute_participation_grid, summarize_client_participation
 from fedsim.analysis.run_grouping import RunGroupingMetadata, find_distinguishing_settings
-from fedsim.metrics.csv_text import escape_spreadsheet_formula
+from fedsim.metrics.csv_escaping import escape_spreadsheet_formula
 from fedsim.metrics.event_json import to_json_types
-from fedsim.service import event_streams, run_comparison
+from fedsim.service import dashboard_live_updates, run_comparison
 from fedsim.service.errors import API_ERRORS, FORBIDDEN_ERROR, NOT_FOUND_ERROR, declare_error_responses_as_json
-from fedsim.service.event_models import EventBatch
+from fedsim.service.run_event_schemas import EventBatch
 from fedsim.store import queries
 from fedsim.store.database import Store
-from fedsim.store.ownership import RunOwnershipError
+from fedsim.store.run_ownership import RunOwnershipError
 from fedsim.store.search import RunFilter
 
 MAX_STREAMS = 100
@@ -64,7 +64,7 @@ class ServiceState:
             raise HTTPException(
                 503, f"{MAX_STREAMS} live-update streams are already open; try again later", {"retry-after": "10"}
             )
-        return event_streams.stream_with_cleanup(source, self.stream_slots.release)
+        return dashboard_live_updates.stream_with_cleanup(source, self.stream_slots.release)
 
 
 def build_routes(state: ServiceState) -> APIRouter:
@@ -213,7 +213,7 @@ def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:
         wanted = {(run, name.replace("\0", "")): -1 for name in metric}
         parts = queries.read_metric_curves(state.store, wanted)
         return {
-            name: event_streams.downsample_metric_curve(points_of_metric, points)
+            name: dashboard_live_updates.downsample_metric_curve(points_of_metric, points)
             for (_, name), points_of_metric in parts.items()
         }
 
@@ -269,12 +269,12 @@ def _add_live_update_routes(router: APIRouter, state: ServiceState) -> None:
     def open_run_stream(run: str) -> AsyncIterator[ServerSentEvent]:
         state.read_run(run)
         return state.reserve_event_stream_slot(
-            event_streams.stream_run_changes(state.store, run, 400, state.poll_s, state.closing.is_set)
+            dashboard_live_updates.stream_run_changes(state.store, run, 400, state.poll_s, state.closing.is_set)
         )
 
     def open_list_stream() -> AsyncIterator[ServerSentEvent]:
         return state.reserve_event_stream_slot(
-            event_streams.stream_run_list_changes(state.store, state.poll_s, state.closing.is_set)
+            dashboard_live_updates.stream_run_list_changes(state.store, state.poll_s, state.closing.is_set)
         )
 
     @router.get("/stream", responses=declare_error_responses_as_json(API_ERRORS), response_class=EventSourceResponse)

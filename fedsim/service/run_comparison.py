@@ -18,7 +18,7 @@ from fedsim.analysis.paired_statistics import (
 )
 from fedsim.analysis.run_grouping import RunGroupingMetadata, SameScenarioRunGroup, group_runs_by_scenario
 from fedsim.metrics.registry import get_metric_bounds
-from fedsim.service.downsampling import select_downsampled_indices
+from fedsim.service.curve_downsampling import select_downsampled_indices
 from fedsim.store.database import Store
 from fedsim.store.queries import RunMetricKey, Series, finite_or_none, read_metric_curves
 

@@ -17,13 +17,13 @@ import numpy.typing as npt
 from sqlalchemy import URL, Connection, func, select
 
 from fedsim.core.errors import ScenarioError
-from fedsim.metrics.address import get_sqlite_file, hide_password, parse_store_address
+from fedsim.metrics.database_address import get_sqlite_file, hide_password, parse_store_address
 from fedsim.metrics.event_json import array_from_bytes
 from fedsim.metrics.events import Event
 from fedsim.store import schema
-from fedsim.store.engines import create_store_engine
 from fedsim.store.event_writer import write_events
-from fedsim.store.ownership import record_run_ownership
+from fedsim.store.run_ownership import record_run_ownership
+from fedsim.store.sqlalchemy_engines import create_store_engine
 
 LOCK_TIMEOUT_S = 1.0
 """Seconds that a writer waits for the lock of another writer."""

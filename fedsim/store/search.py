@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from sqlalchemy import and_, select, true
 
-from fedsim.metrics.address import get_sqlite_file
+from fedsim.metrics.database_address import get_sqlite_file
 from fedsim.store import schema
 from fedsim.store.database import Store
 from fedsim.store.tags import read_tags

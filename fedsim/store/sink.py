@@ -11,14 +11,14 @@ from pathlib import Path
 
 from sqlalchemy import URL
 
-from fedsim.metrics.address import get_sqlite_file, hide_password, parse_store_address
+from fedsim.metrics.database_address import get_sqlite_file, hide_password, parse_store_address
 from fedsim.metrics.events import Event, RunStarted
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.spooled import SpoolingSink
-from fedsim.metrics.sinks.tracking import check_tracker_before_training
+from fedsim.metrics.sinks.tracker_helpers import check_tracker_before_training
 from fedsim.metrics.spool import UndeliveredEventFile
 from fedsim.store.database import Store
-from fedsim.store.engines import check_database_setup
+from fedsim.store.sqlalchemy_engines import check_database_setup
 
 log = logging.getLogger(__name__)
 

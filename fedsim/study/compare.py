@@ -29,7 +29,7 @@ from fedsim.study.run_execution import (
     lock_study_folder,
     split_finished_and_pending_runs,
 )
-from fedsim.study.search.objective import check_metric_is_reported
+from fedsim.study.search.optimized_metric import check_metric_is_reported
 from fedsim.study.search.tuning import HyperparameterTuningOptions, build_tuning_grid, run_grid_search
 from fedsim.study.seeds import resolve_seeds
 from fedsim.study.strategy_lists import (

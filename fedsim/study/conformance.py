@@ -263,7 +263,7 @@ def _build_inputs_to_check_local_training(scenario: Scenario) -> LocalTrainingCh
     from fedsim.clients.custom.kernel import CustomTrainingInputs
     from fedsim.clients.custom.user_training_class import UserClassTrainingFactory
     from fedsim.clients.training import Trainer
-    from fedsim.engine.experiment.assembly import convert_data_for_model
+    from fedsim.engine.experiment.build_from_scenario import convert_data_for_model
 
     scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
     work, data = scenario.client, convert_data_for_model(scenario, scenario.load_data())

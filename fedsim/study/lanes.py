@@ -13,8 +13,8 @@ from itertools import pairwise
 from math import ceil
 
 from fedsim.analysis.run_result import RunResult
-from fedsim.clients.kernels.step_settings import OptimizerStepSettings
-from fedsim.engine.round.suspendable_run import Suspendable
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
+from fedsim.engine.round.pausable_training import Suspendable
 from fedsim.scenario import Scenario, to_mapping
 from fedsim.scenario.sections import requires_deterministic_gpu_kernels
 from fedsim.strategies.gossip import Gossip

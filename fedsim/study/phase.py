@@ -31,7 +31,7 @@ from fedsim.core import DiskError, Problem, ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.contracts import Vector
 from fedsim.engine.experiment import build_experiment
-from fedsim.metrics.outputs import locate_database_from_summary
+from fedsim.metrics.output_paths import locate_database_from_summary
 from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.participation.processes.full import Full
 from fedsim.scenario import STUDY_SECTIONS, Scenario, override, slugify

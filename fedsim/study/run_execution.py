@@ -20,10 +20,10 @@ from fedsim.core.config.input_files import (
     require_unchanged_input_files,
     resolve_path,
 )
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.config.serialization import serialize_config_value
-from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.core.file_formats import KEY, NewerFormatError, VersionedFormat
-from fedsim.engine.round.suspendable_run import Suspendable, drive_run_to_completion
+from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
 from fedsim.engine.run.folder import (
     LOCK_FILE,
     METADATA_ERRORS,

@@ -16,7 +16,7 @@ from fedsim.analysis.paired_statistics import ConfidenceInterval, compute_t_conf
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.tables import format_settings
 from fedsim.core import ScenarioError
-from fedsim.metrics.csv_text import escape_text_cells
+from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.scenario import Scenario, expand_sweep, slugify
 from fedsim.scenario.raw_scenario import Overrides
 from fedsim.study.run_execution import (

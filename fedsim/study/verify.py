@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import resolve_path
-from fedsim.core.config.stored_input import loading_saved_scenario
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.file_formats import NewerFormatError
 from fedsim.core.state_serialization import OUTLINE

@@ -42,7 +42,7 @@ from fedsim.study.run_execution import (
     read_summary_or_empty,
 )
 from fedsim.system.process_resources import count_usable_cores
-from fedsim.system.remote_folder import RemoteCheckpointFolder, is_url
+from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder, is_url
 from fedsim.system.signals import Stopped, StopSignals, get_stop_signals
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from fedsim.backends.serial import SerialGrid
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
-from fedsim.core.config.stored_input import loading_saved_scenario
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.contracts import Parameters
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.run.folder import hash_params, read_previous_run

@@ -25,7 +25,7 @@ from fedsim.tabular.header import (
     is_comment_row,
     normalize_column_name,
 )
-from fedsim.tabular.records import Record, is_blank_row, iterate_json_records, iterate_text_records, read_worksheets
+from fedsim.tabular.row_readers import Record, is_blank_row, iterate_json_records, iterate_text_records, read_worksheets
 
 DELIMITERS = (",", ";", "\t", "|")
 """The cell delimiters that the table reader detects automatically."""

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from fedsim.tabular.records import Record, is_blank_row
+from fedsim.tabular.row_readers import Record, is_blank_row
 
 SAMPLE_ROWS = 200
 """The number of rows at the top of a table file that are searched for the header."""

@@ -13,7 +13,7 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.stored_input import is_loading_run_from_old_release
+from fedsim.core.config.saved_scenarios import is_loading_run_from_old_release
 from fedsim.tabular.cells import TableCells
 from fedsim.tabular.errors import ReadError
 

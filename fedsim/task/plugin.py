@@ -32,8 +32,8 @@ from fedsim.plugins.extension_point import (
     build_plugin_config,
     read_plugin_options,
 )
-from fedsim.plugins.object_state import hash_module_variables, hash_variables
 from fedsim.plugins.reference import PluginRef
+from fedsim.plugins.variable_change_detection import hash_module_variables, hash_variables
 from fedsim.task.default_loss import choose_default_loss
 from fedsim.task.loss import Loss, OutputKind, TokenMaskingLoss
 from fedsim.task.metric import BatchStatistics, MeanMetric, TaskMetric, to_float_arrays

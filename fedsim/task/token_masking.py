@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedsim.core.input_fields import IGNORE_INDEX
+from fedsim.core.model_input_fields import IGNORE_INDEX
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -43,7 +43,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt
 
-from fedsim.core.clusters import ClusterAssignment, ClusteredStrategy, ClusteringDataRequest
+from fedsim.core.client_clustering import ClusterAssignment, ClusteredStrategy, ClusteringDataRequest
 from fedsim.core.contracts import Cohort, Ids, Population, Vector
 from fedsim.optimizers.schedules import AnySchedule
 from fedsim.strategies.clusters.inner_rules import AnyRule

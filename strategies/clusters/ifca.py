@@ -24,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge
 
-from fedsim.core.clusters import ClusterAssignment, ClusteredStrategy, ClusteringDataRequest
+from fedsim.core.client_clustering import ClusterAssignment, ClusteredStrategy, ClusteringDataRequest
 from fedsim.core.contracts import Cohort, Ids, Population
 from fedsim.strategies.clusters.inner_rules import AnyRule
 from fedsim.strategies.fedavg import FedAvg

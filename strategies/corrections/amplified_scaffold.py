@@ -30,10 +30,10 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge
 
+from fedsim.core.aggregation_requests import LinearSum, Sums, Vector
 from fedsim.core.client_hooks import ClientHookInputs, ClientInstructions, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
 from fedsim.core.state_serialization import SAVED_AS
-from fedsim.core.sums import LinearSum, Sums, Vector
 from fedsim.strategies.corrections.scaffold import check_optimizer_is_sgd, compute_mean_gradients
 
 

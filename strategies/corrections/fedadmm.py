@@ -28,9 +28,9 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Gt
 
+from fedsim.core.aggregation_requests import LinearSum, Sums, Vector
 from fedsim.core.client_hooks import ClientHookInputs, ClientInstructions, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, Parameters, Population
-from fedsim.core.sums import LinearSum, Sums, Vector
 
 
 @dataclass(frozen=True)

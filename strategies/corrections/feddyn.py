@@ -31,9 +31,9 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge
 
+from fedsim.core.aggregation_requests import ROUNDING_ERROR_PREFIX, LinearSum, Sums, Vector
 from fedsim.core.client_hooks import ClientHookInputs, ClientInstructions, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, Parameters, Population
-from fedsim.core.sums import ROUNDING_ERROR_PREFIX, LinearSum, Sums, Vector
 
 
 @dataclass(frozen=True)

@@ -42,10 +42,10 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Le
 
+from fedsim.core.aggregation_requests import Sums, Vector
 from fedsim.core.client_hooks import AdaptiveLrSettings, ClientHookInputs, ClientInstructions, TrainingAdjustments
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
-from fedsim.core.sums import Sums, Vector
 from fedsim.optimizers.adaptive_lr import MultiplicativeFedHyperSettings
 
 AUTHORS_BOUND = 10.0

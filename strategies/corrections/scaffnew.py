@@ -28,10 +28,10 @@ import numpy as np
 from annotated_types import Gt, Le
 
 from fedsim.core import rng
+from fedsim.core.aggregation_requests import Sums, Vector
 from fedsim.core.client_hooks import ClientHookInputs, ClientInstructions, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
 from fedsim.core.state_serialization import SAVED_AS
-from fedsim.core.sums import Sums, Vector
 
 
 @dataclass(frozen=True)

@@ -29,9 +29,9 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge
 
+from fedsim.core.aggregation_requests import LinearSum, Sums, Vector
 from fedsim.core.client_hooks import ClientHookInputs, ClientInstructions, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
-from fedsim.core.sums import LinearSum, Sums, Vector
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ import fedsim
 from fedsim.analysis.comparison_files import write_comparison_files
 from fedsim.cli import main
 from fedsim.metrics import Evaluated, RunStarted
-from fedsim.metrics.csv_text import escape_spreadsheet_formula
+from fedsim.metrics.csv_escaping import escape_spreadsheet_formula
 from fedsim.store.database import Store
 from fedsim.system.terminal import ControlCharacterEscapingStream, allowing_control_characters
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from fedsim.clients.kernels.selection import (
+from fedsim.clients.kernels.kernel_selection import (
     MAX_LANE_SIZE,
     KernelChoice,
     choose_kernel,

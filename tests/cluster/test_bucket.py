@@ -22,7 +22,11 @@ from fedsim.core import DiskError, NoCheckpointError, ScenarioError
 from fedsim.metrics.rounds_csv import read_rows
 from fedsim.metrics.summary import read_summary
 from fedsim.study.verify import verify
-from fedsim.system.remote_folder import CHECK_ACCESS, RemoteCheckpointFolder, call_node_with_remote_checkpoint
+from fedsim.system.remote_checkpoint_folder import (
+    CHECK_ACCESS,
+    RemoteCheckpointFolder,
+    call_node_with_remote_checkpoint,
+)
 
 pytestmark = pytest.mark.slow
 SCENARIO: dict[str, Any] = {

@@ -7,9 +7,9 @@ import pandas as pd
 import pytest
 
 from fedsim.data.plugin import contains_examples
-from fedsim.data.reading.conversion import convert_custom_dataset_to_arrays
 from fedsim.data.reading.dataframes import ColumnNames
-from fedsim.plugins.content_hash import hash_examples
+from fedsim.data.reading.dataset_to_arrays import convert_custom_dataset_to_arrays
+from fedsim.plugins.dataset_hash import hash_examples
 from fedsim.plugins.errors import InvalidPluginError
 
 

@@ -21,7 +21,7 @@ from fedsim.core import ScenarioError
 from fedsim.data.lazy import LazyData
 from fedsim.data.partitions import get_catalog
 from fedsim.plugins import dataset_cache
-from fedsim.plugins.content_hash import hash_examples
+from fedsim.plugins.dataset_hash import hash_examples
 from fedsim.scenario import from_dict, scenario_hash
 
 READS: list[tuple[int, str]] = []

@@ -17,7 +17,7 @@ from fedsim.data.digits import Digits
 from fedsim.data.npz import Npz
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.reading.normalization import ChannelStatistics, _compute_channel_mean_and_std, normalize_data
-from fedsim.engine.experiment.assembly import build_experiment
+from fedsim.engine.experiment.build_from_scenario import build_experiment
 from fedsim.scenario import from_dict, scenario_hash
 
 

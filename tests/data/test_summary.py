@@ -9,8 +9,8 @@ import pytest
 
 from fedsim.data.digits import Digits
 from fedsim.data.partition_plot import _space_out_legend_labels, plot_partition
+from fedsim.data.partition_summary import PartitionSummary, summarize_labels
 from fedsim.data.partitions.dirichlet import Dirichlet
-from fedsim.data.summary import PartitionSummary, summarize_labels
 from fedsim.data.synthetic import Synthetic
 
 PNG = b"\x89PNG\r\n\x1a\n"

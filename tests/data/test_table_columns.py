@@ -14,7 +14,7 @@ import pytest
 
 import fedsim
 from fedsim.cli.scenario.validate import validate
-from fedsim.core.config.stored_input import loading_saved_scenario
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.data.reading.table_columns import MAX_CATEGORIES
 from fedsim.data.reading.targets import convert_targets_to_classes_or_floats
 from fedsim.data.table import Table

@@ -12,8 +12,8 @@ import pytest
 
 import fedsim
 from fedsim.api import read
-from fedsim.backends.hosted_grid import WorkerPoolGrid, assign_nodes_to_hosts
 from fedsim.backends.ray import hosts as ray_hosts
+from fedsim.backends.worker_pool_grid import WorkerPoolGrid, assign_nodes_to_hosts
 from fedsim.engine.run.run import execute_run
 
 SIZES = (3, 17, 8, 1, 30, 12, 5, 9)

@@ -13,7 +13,7 @@ import fedsim
 from fedsim.clients.memory import Memory
 from fedsim.clients.storage_formats import count_row_bytes
 from fedsim.core import Cohort, Population, Rule, Task
-from fedsim.core.sums import Dot, LinearSum, Sums, Vector
+from fedsim.core.aggregation_requests import Dot, LinearSum, Sums, Vector
 from fedsim.engine.run.run import resume
 from fedsim.strategies.corrections.scaffold import Scaffold
 from fedsim.strategies.fedavg import FedAvg

@@ -17,7 +17,7 @@ from fedsim.backends.flower.grid import FlowerGrid
 from fedsim.backends.grid import HostLostError
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.errors import InputsChangedError
-from fedsim.system.remote_folder import RemoteCheckpointFolder
+from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder
 
 SERVER_FILE = HashedInputFile(("data", "path"), "", "/server/d.npz", "a" * 64)
 NODE_FILE = HashedInputFile(("data", "path"), "", "/phone/d.npz", "b" * 64)

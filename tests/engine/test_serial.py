@@ -11,7 +11,7 @@ import pytest
 from flwr.app import ConfigRecord, Message
 
 from fedsim.api import read
-from fedsim.backends import arrays
+from fedsim.backends import flower_arrays
 from fedsim.backends.grid import NodeGrid
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.run.open_backend import open_training_backend
@@ -45,7 +45,7 @@ class Server:
 
     def ask(self, round: int) -> list[Message]:
         assert self.strategy.state is not None
-        model = arrays.build_array_record(params=self.strategy.state.params)
+        model = flower_arrays.build_array_record(params=self.strategy.state.params)
         return list(self.strategy.configure_train(round, model, ConfigRecord(), self.grid))
 
 

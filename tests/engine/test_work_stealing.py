@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 import fedsim
 from fedsim.api import read
-from fedsim.backends.hosted_grid import WorkerRoundJob
 from fedsim.backends.processes.grid import ProcessGrid
 from fedsim.backends.processes.work_stealing import MAX_STOLEN_CLIENTS, balance_clients_across_workers
+from fedsim.backends.worker_pool_grid import WorkerRoundJob
 from fedsim.core import LinearSum, Task
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.run import Run

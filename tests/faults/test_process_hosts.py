@@ -18,7 +18,7 @@ import pytest
 import fedsim
 from benchmarks.victims import until
 from fedsim.api import read
-from fedsim.backends import hosted_grid
+from fedsim.backends import worker_pool_grid
 from fedsim.backends.processes import hosts as process_hosts
 from fedsim.backends.processes.grid import ProcessGrid
 from fedsim.backends.processes.hosts import WorkerProcessPool
@@ -84,7 +84,7 @@ def gone(process: int) -> bool:
 def test_dead_and_frozen_hosts_are_replaced_and_change_no_result(
     strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hosted_grid, "HEARTBEAT_TIMEOUT_S", 5.0)
+    monkeypatch.setattr(worker_pool_grid, "HEARTBEAT_TIMEOUT_S", 5.0)
     plan = {
         ("collect", 3): ([1], signal.SIGKILL),
         ("send", 6): ([0, 1], signal.SIGKILL),
@@ -170,7 +170,7 @@ def test_client_that_kills_or_blocks_its_host_is_dropped(
     client = {"local_steps": 2, "batch_size": 8, "lr": 0.1}
     without = fedsim.run(build_scheduled_scenario(strategy, absent, client=client), out=tmp_path / "without")
     monkeypatch.setattr(ProcessGrid, "worker_type", build_faulty_worker_class(fault))
-    monkeypatch.setattr(hosted_grid, "TIMEOUT_MARGIN_S", 3.0)
+    monkeypatch.setattr(worker_pool_grid, "TIMEOUT_MARGIN_S", 3.0)
     client |= {"timeout_s": 1.0} if fault == "is stuck" else {}
     scenario = build_scheduled_scenario(strategy, cohorts, engine=TWO, client=client, on_client_error="drop")
     run = execute_run(read(scenario, {}), out=tmp_path / "run")

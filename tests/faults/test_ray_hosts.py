@@ -14,13 +14,13 @@ import pytest
 
 import fedsim
 from fedsim.api import read
-from fedsim.backends import hosted_grid
-from fedsim.backends.hosted_grid import WorkerRoundJob
+from fedsim.backends import worker_pool_grid
 from fedsim.backends.ray import grid as ray_grid
 from fedsim.backends.ray import hosts as ray_hosts
 from fedsim.backends.ray.grid import RayGrid
 from fedsim.backends.ray.hosts import RayActorPool
 from fedsim.backends.ray.session import RaySession, open_ray_session
+from fedsim.backends.worker_pool_grid import WorkerRoundJob
 from fedsim.core import CapacityError, ClientError
 from fedsim.engine.run.run import execute_run
 from fedsim.store.database import Store
@@ -87,7 +87,7 @@ class Killer:
 def test_dead_and_frozen_hosts_are_replaced_and_change_no_result(
     strategy: str, plan: Any, ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hosted_grid, "HEARTBEAT_TIMEOUT_S", 5.0)
+    monkeypatch.setattr(worker_pool_grid, "HEARTBEAT_TIMEOUT_S", 5.0)
     killer = Killer(monkeypatch, plan)
     scenario = build_scenario(strategy, engine={"kind": "ray", "hosts": 2})
     run = execute_run(read(scenario, {}), out=tmp_path / "run", ray=ray, on_phase=killer.at)
@@ -152,7 +152,7 @@ def test_client_that_kills_or_blocks_its_host_is_dropped(
     client = {"local_steps": 2, "batch_size": 8, "lr": 0.1}
     without = fedsim.run(build_scheduled_scenario(strategy, absent, client=client), out=tmp_path / "without")
     monkeypatch.setattr(RayGrid, "actor_type", build_faulty_actor_class(fault))
-    monkeypatch.setattr(hosted_grid, "TIMEOUT_MARGIN_S", 3.0)
+    monkeypatch.setattr(worker_pool_grid, "TIMEOUT_MARGIN_S", 3.0)
     engine = {"kind": "ray", "hosts": 2}
     client |= {"timeout_s": 1.0} if fault == "is stuck" else {}
     scenario = build_scheduled_scenario(strategy, cohorts, engine=engine, client=client, on_client_error="drop")

@@ -18,12 +18,12 @@ from typing import Any, cast
 import pytest
 
 from fedsim.analysis.run_result import RunResult
-from fedsim.backends.hosted_grid import WorkerPoolGrid
 from fedsim.backends.processes.hosts import WorkerProcessPool
+from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER, list_checkpoints
-from fedsim.engine.round import suspendable_run
+from fedsim.engine.round import pausable_training
+from fedsim.engine.round.pausable_training import Suspendable
 from fedsim.engine.round.server_loop import ServerLoop
-from fedsim.engine.round.suspendable_run import Suspendable
 from fedsim.engine.run import session
 from fedsim.engine.run.run import execute_run, open_new_run, resume
 from fedsim.engine.run.session import RunSession
@@ -68,8 +68,8 @@ class SignalInjector:
     ("drive", "file", "runs"),
     [
         pytest.param(
-            lambda generators: suspendable_run.drive_run_to_completion(generators[0]),
-            suspendable_run.__file__,
+            lambda generators: pausable_training.drive_run_to_completion(generators[0]),
+            pausable_training.__file__,
             1,
             id="alone",
         ),

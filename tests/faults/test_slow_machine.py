@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.victims import until
 from fedsim.api import read
-from fedsim.backends import heartbeat, hosted_grid
+from fedsim.backends import heartbeat, worker_pool_grid
 from fedsim.backends.processes.grid import ProcessGrid
 from fedsim.backends.processes.worker import Worker
 from fedsim.backends.ray.session import open_ray_session
@@ -43,10 +43,10 @@ def test_a_host_that_sends_no_heartbeat_while_it_starts_is_not_frozen(tmp_path, 
             super().__init__(*arguments)
 
     def restore_limit(point, round):
-        monkeypatch.setattr(hosted_grid, "HEARTBEAT_TIMEOUT_S", usual_s)
+        monkeypatch.setattr(worker_pool_grid, "HEARTBEAT_TIMEOUT_S", usual_s)
 
-    usual_s = hosted_grid.HEARTBEAT_TIMEOUT_S
-    monkeypatch.setattr(hosted_grid, "HEARTBEAT_TIMEOUT_S", 0.5)
+    usual_s = worker_pool_grid.HEARTBEAT_TIMEOUT_S
+    monkeypatch.setattr(worker_pool_grid, "HEARTBEAT_TIMEOUT_S", 0.5)
     monkeypatch.setattr(ProcessGrid, "worker_type", SlowToStart)
     scenario = build_scenario("fedavg", rounds=1, engine={"kind": "processes", "hosts": 1})
     assert execute_run(read(scenario, {}), out=tmp_path / "run", on_phase=restore_limit).status == "completed"

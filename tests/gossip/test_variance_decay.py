@@ -17,7 +17,7 @@ from fedsim.clients.gossip.model_averaging import (
 from fedsim.core import EnvironmentInfo, Layout
 from fedsim.graphs import topology as kinds
 from fedsim.graphs.graph import Graph, Topology
-from fedsim.strategies.peers.mixing import SparseMixingMatrix, build_mixing_matrix
+from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix, build_mixing_matrix
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from fedsim.clients import device_arrays, storage_formats
 from fedsim.clients.device_arrays import NumpyLikeGpuArray, TrainingDevice
 from fedsim.clients.gpu import get_gpu_memory_bytes
 from fedsim.clients.memory import Memory
-from fedsim.clients.random_projection import MAX_UNPROJECTED_SIZE, RandomProjection
+from fedsim.clients.update_random_projection import MAX_UNPROJECTED_SIZE, RandomProjection
 from fedsim.privacy.clipping import clip_update_norms
 from tests.gpu import simulated_cuda
 

@@ -16,8 +16,8 @@ import pytest
 from fedsim.core import ScenarioError
 from fedsim.metrics.spool import SPOOL_FILE, UndeliveredEventFile
 from fedsim.store.database import Store
-from fedsim.store.engines import JOURNAL_VARIABLE
 from fedsim.store.sink import DatabaseSink, write_spool_file_to_database
+from fedsim.store.sqlalchemy_engines import JOURNAL_VARIABLE
 from fedsim.system import filesystems, process_resources
 from tests.metrics.conftest import done, started
 

@@ -7,7 +7,7 @@ from sqlalchemy import select
 
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.ownership import ANONYMOUS_SENDER, RunOwnershipError, hash_token
+from fedsim.store.run_ownership import ANONYMOUS_SENDER, RunOwnershipError, hash_token
 from tests.metrics.conftest import done, started
 
 ALICE, BOB = hash_token("alice"), hash_token("bob")

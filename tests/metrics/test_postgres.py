@@ -17,7 +17,7 @@ from sqlalchemy import make_url
 
 from fedsim.core import ScenarioError
 from fedsim.metrics.spool import SPOOL_FILE
-from fedsim.store import engines
+from fedsim.store import sqlalchemy_engines
 from fedsim.store.database import Store
 from fedsim.store.sink import DatabaseSink
 from tests.metrics.conftest import done, started
@@ -110,7 +110,7 @@ def test_two_writers_work_through_pgbouncer(pgbouncer: str) -> None:
 def test_a_missing_driver_stops_a_new_run_but_not_a_resumed_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closed_address: str
 ) -> None:
-    monkeypatch.setattr(engines, "find_spec", lambda name: None)
+    monkeypatch.setattr(sqlalchemy_engines, "find_spec", lambda name: None)
     with pytest.raises(ScenarioError, match=r"^metrics\.store: .*psycopg"):
         DatabaseSink(f"postgresql://me@{closed_address}/lab", tmp_path / SPOOL_FILE)
     (tmp_path / "rounds.csv").touch()

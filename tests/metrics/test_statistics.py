@@ -4,7 +4,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedsim.core.sums import NO_STATISTICS, add_training_statistics, sum_statistics_exactly
+from fedsim.core.aggregation_requests import NO_STATISTICS, add_training_statistics, sum_statistics_exactly
 from fedsim.engine.round.metrics import compute_update_variance
 
 # Integers of this size add without rounding, so the properties hold exactly.

@@ -11,7 +11,7 @@ from sqlalchemy.exc import DatabaseError, OperationalError
 
 from fedsim.core import ScenarioError
 from fedsim.metrics import Evaluated, Notice, RolledBack, RoundDone, RunEnded
-from fedsim.metrics.address import hide_password, parse_store_address
+from fedsim.metrics.database_address import hide_password, parse_store_address
 from fedsim.store.database import Store
 from fedsim.store.schema import StoreError
 from tests.metrics.conftest import done, started

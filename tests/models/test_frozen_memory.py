@@ -15,7 +15,7 @@ import fedsim
 from fedsim.backends.host import Host
 from fedsim.clients.evaluation_batch_size import choose_batch_size, measure_memory_per_example
 from fedsim.core import ScenarioError
-from fedsim.core.config.stored_input import loading_saved_scenario
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment
 from fedsim.models.modules import shared_frozen_weights
 from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters

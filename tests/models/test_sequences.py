@@ -10,7 +10,7 @@ import torch
 
 from fedsim.core import Examples, LocalTrainingConfig, ScenarioError
 from fedsim.data import Partitioned
-from fedsim.engine.experiment.assembly import build_experiment as assemble
+from fedsim.engine.experiment.build_from_scenario import build_experiment as assemble
 from fedsim.models.embedding_gru import EmbeddingGru
 from fedsim.models.modules.building import build_model, build_parameter_layout
 from fedsim.models.sequence_model import SequenceModel

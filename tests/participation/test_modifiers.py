@@ -16,6 +16,12 @@ import pytest
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.graphs.topology import Regular
 from fedsim.participation.client_selection import ClientSelection
+from fedsim.participation.cohort_resampling import (
+    freeze_drawn_probabilities_and_graphs,
+    get_probabilities_if_clients_independent,
+    is_independent_bernoulli,
+    make_cohort_sampler,
+)
 from fedsim.participation.config import Participation
 from fedsim.participation.distributions import BetaProbabilities
 from fedsim.participation.modulations.config import Modulation
@@ -32,12 +38,6 @@ from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.separation import Separation
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.processes.walk import Walk
-from fedsim.participation.resampling import (
-    freeze_drawn_probabilities_and_graphs,
-    get_probabilities_if_clients_independent,
-    is_independent_bernoulli,
-    make_cohort_sampler,
-)
 from fedsim.scenario import from_dict, load, scenario_hash
 
 Matrix = npt.NDArray[np.bool_]

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.backends.hosted_grid import WorkerPoolGrid
+from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.engine.run.run import resume
 from fedsim.graphs.topology import Complete, EdgeList, Regular

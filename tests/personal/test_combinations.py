@@ -6,7 +6,7 @@ import pytest
 from fedsim import compression, strategies
 from fedsim.api import read
 from fedsim.clients.personal.private_tensor_selection import assign_shared_private_or_frozen
-from fedsim.core.personal import get_catalog
+from fedsim.core.personalization import get_catalog
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.memory_capacity import estimate_client_state_size
 from fedsim.models import get_catalog as list_models

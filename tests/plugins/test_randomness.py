@@ -17,7 +17,7 @@ import fedsim
 from fedsim.core import FedsimError
 from fedsim.data.plugin import EXTENSION_POINT
 from fedsim.models.modules import random_generators
-from fedsim.plugins.content_hash import hash_examples
+from fedsim.plugins.dataset_hash import hash_examples
 from fedsim.plugins.randomness import UnseededError, rejecting_unseeded_generators, seeding_global_generators
 from fedsim.plugins.reference import PythonObjectInScenario
 

@@ -16,7 +16,7 @@ from safetensors.numpy import save_file
 
 import fedsim
 from fedsim.cli import main
-from fedsim.core import EnvironmentInfo, personal
+from fedsim.core import EnvironmentInfo, personalization
 from fedsim.core.config import input_files as reading
 from fedsim.core.config.input_files import get_input_path_marker
 from fedsim.engine.experiment import build_experiment
@@ -53,7 +53,7 @@ NON_INPUT_FIELDS = {
     ("Lora", "train"),
     ("Text", "client"),  # what separates clients
     ("EarlyStoppingConfig", "metric"),
-    *((method.__name__, "private") for method in personal.get_catalog().values()),  # patterns over tensor names
+    *((method.__name__, "private") for method in personalization.get_catalog().values()),  # patterns over tensor names
     ("LocalTrainingConfig", "optimizer"),  # a built-in name
     ("RayEngine", "address"),
     ("AutoEngine", "address"),

@@ -15,7 +15,7 @@ from fedsim.metrics.sinks.remote import SERVICE_SPOOL_FILE, HttpSink
 from fedsim.service.access_control import AccessRules
 from fedsim.service.app import create_app
 from fedsim.store.database import Store
-from fedsim.store.ownership import hash_token
+from fedsim.store.run_ownership import hash_token
 from tests.service.conftest import Client, complete_run, listening, round_done, run_started
 
 ALICE, BOB = "token of alice", "token of bob"

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from fedsim.analysis.paired_statistics import paired_difference
 from fedsim.analysis.run_grouping import RunGroupingMetadata, flatten_yaml, group_runs_by_scenario
 from fedsim.metrics import RoundDone, RunEnded
-from fedsim.service.downsampling import select_downsampled_indices
+from fedsim.service.curve_downsampling import select_downsampled_indices
 from fedsim.store.database import Store
 from tests.service.conftest import Client, complete_run, evaluated, run_started
 

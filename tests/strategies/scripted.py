@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from flwr.app import ConfigRecord, Message, RecordDict
 
-from fedsim.backends import arrays, records
+from fedsim.backends import flower_arrays, flower_records
 from fedsim.backends.grid import NodeGrid
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
@@ -86,7 +86,7 @@ class ScriptedGrid(NodeGrid):
     def gather_replies(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
         calls = {key: self.waiting.pop(key) for key in message_ids}
         return {
-            key: records.encode_reply(self.nodes[node].train(records.decode_task(content)))
+            key: flower_records.encode_reply(self.nodes[node].train(flower_records.decode_task(content)))
             for key, (node, content) in calls.items()
         }
 
@@ -150,7 +150,7 @@ def advance(strategy: RuleStrategy, grid: NodeGrid, rounds: range) -> list[np.nd
 def run_round(strategy: RuleStrategy, grid: NodeGrid, round: int) -> RoundResult:
     """Run one more round and return its result."""
     assert strategy.state is not None
-    model = arrays.build_array_record(params=strategy.state.params)
+    model = flower_arrays.build_array_record(params=strategy.state.params)
     messages = strategy.configure_train(round, model, ConfigRecord(), grid)
     return strategy.step(round, grid.send_and_receive(messages))
 

@@ -21,8 +21,8 @@ from fedsim.conformance import (
 )
 from fedsim.conformance.simulator import draw_bernoulli_cohorts, draw_single_client_cohorts
 from fedsim.core import Cohort, Correction, Rule, ScenarioError
+from fedsim.core.aggregation_requests import LinearSum, Sums, Vector
 from fedsim.core.client_hooks import ClientHookInputs, TrainedClients, TrainingAdjustments
-from fedsim.core.sums import LinearSum, Sums, Vector
 from fedsim.scenario import from_dict
 from fedsim.strategies import corrections
 from fedsim.strategies.corrections.amplified_scaffold import AmplifiedScaffold

@@ -14,8 +14,8 @@ import pytest
 from annotated_types import Ge, Le
 
 from fedsim.core import Cohort, Population, Rule
-from fedsim.core.coefficients import compute_client_update_coefficients
 from fedsim.core.state_serialization import flatten_state, restore_state
+from fedsim.core.update_coefficients import compute_client_update_coefficients
 from fedsim.optimizers.server import Adam
 from fedsim.optimizers.server import get_catalog as transforms
 from fedsim.optimizers.server.amplify import Amplify

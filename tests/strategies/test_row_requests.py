@@ -9,7 +9,7 @@ import fedsim
 from fedsim import conformance
 from fedsim.backends.processes.work_stealing import merge_split_task_replies
 from fedsim.core import ClientRows, FedsimError, Reply
-from fedsim.core.sums import combine_node_replies
+from fedsim.core.aggregation_requests import combine_node_replies
 
 from . import row_rules
 from .scripted import population, run_scripted

@@ -13,7 +13,7 @@ from scipy.stats import norm
 
 import fedsim
 from fedsim.core import Cohort, Population, ScenarioError
-from fedsim.core.config.stored_input import loading_saved_scenario
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.run.run import resume
 from fedsim.privacy.accountant import compute_epsilon
 from fedsim.scenario import from_dict, scenario_hash

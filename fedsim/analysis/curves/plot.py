@@ -27,7 +27,7 @@ from fedsim.analysis.run_grouping import (
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_bounds
-from fedsim.plugins.suggestions import did_you_mean
+from fedsim.plugins.typo_suggestions import did_you_mean
 from fedsim.scenario.figure import ROUND, Figure
 from fedsim.store.database import RunRow, Store
 from fedsim.store.queries import RunMetricKey, Series, list_metric_names, read_metric_curves

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fedsim.analysis.phase.map import PhaseMap
 from fedsim.analysis.phase.picture import render_phase_map
-from fedsim.metrics.csv_text import escape_text_cells
+from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.system.files import atomic_write
 
 CSV_FILE, BORDERS_FILE, PNG_FILE, PDF_FILE = "phase.csv", "borders.csv", "phase.png", "phase.pdf"

@@ -18,14 +18,14 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MessageType, R
 from flwr.common.serde import recorddict_from_proto, recorddict_to_proto
 from flwr.proto.recorddict_pb2 import RecordDict as ProtoRecordDict
 
-from fedsim.backends.arrays import ZeroCopyFlowerArray
 from fedsim.backends.flower import legacy_client
 from fedsim.backends.flower.app_folder import FlowerApp
 from fedsim.backends.flower.app_host import RUN_ID, ClientAppRunner
+from fedsim.backends.flower_arrays import ZeroCopyFlowerArray
 from fedsim.backends.grid import FIRST_NODE_ID
 from fedsim.clients import gpu
+from fedsim.clients.custom.flat_vector_module import FlatVectorModule
 from fedsim.clients.custom.kernel import BroadcastVectors, CustomTrainingResult, convert_user_metrics_to_floats
-from fedsim.clients.custom.model import FlatVectorModule
 from fedsim.clients.custom.random_generators import get_generator_states, restore_generator_states
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.contracts import Parameters

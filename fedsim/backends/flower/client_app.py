@@ -15,14 +15,14 @@ from typing import Any
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from fedsim.backends import arrays, records
+from fedsim.backends import flower_arrays, flower_records
 from fedsim.backends.host import Host
 from fedsim.clients.custom.client_states import ClientStateStore
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
+from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.config.input_files import HashedInputFile
-from fedsim.core.sums import DELTA
-from fedsim.system.remote_folder import RemoteCheckpointFolder, call_node_with_remote_checkpoint
+from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder, call_node_with_remote_checkpoint
 
 NODE_RECORD = "node"
 TIMING_RECORD = "timing"
@@ -62,8 +62,8 @@ class NodeClientApp(ClientApp):
         The message is a training task, a call of a node's method, or a request for this SuperNode's partition id.
         """
         content = message.content
-        if records.ACTION_RECORD in content:
-            action, _, _ = records.decode_node_command(content)
+        if flower_records.ACTION_RECORD in content:
+            action, _, _ = flower_records.decode_node_command(content)
             if action == PARTITION_QUERY:
                 config = context.node_config
                 files = [[list(file.key), file.role, file.path, file.sha256] for file in self.get_input_files(context)]
@@ -72,20 +72,20 @@ class NodeClientApp(ClientApp):
                     "part": config.get("partition-id", NO_PARTITION),
                     "parts": config.get("num-partitions", 0),
                 }
-                return Message(records.encode_node_command(PARTITION_QUERY, description), reply_to=message)
+                return Message(flower_records.encode_node_command(PARTITION_QUERY, description), reply_to=message)
         # The grid adds this record for routing, so remove it before the node sees the message.
         index = int(str(content.config_records.pop(NODE_RECORD)["index"]))
         host = self.get_host(context)
         node = host.nodes[index]
         _load_client_state(node, host, context)
-        if records.ACTION_RECORD in content:
-            reply = _call_node_method(node, action, records.decode_remote_call_values(content))
+        if flower_records.ACTION_RECORD in content:
+            reply = _call_node_method(node, action, flower_records.decode_remote_call_values(content))
         else:
             began = perf_counter()
             reply = host.handle(index, content)
             reply[TIMING_RECORD] = ConfigRecord({"seconds": perf_counter() - began})
         for part, key in _list_client_state_containers(node):
-            context.state[key] = arrays.build_array_record(**part.snapshot())
+            context.state[key] = flower_arrays.build_array_record(**part.snapshot())
         return Message(reply, reply_to=message)
 
 
@@ -124,7 +124,7 @@ def _call_node_method(node: Node, action: str, values: list[Any]) -> RecordDict:
     )
     if action not in QUERY_METHODS and values[0] is not None:
         values[0] = RemoteCheckpointFolder(values[0]) if "://" in values[0] else Path(values[0])
-    return records.encode_remote_call_values(action, [call_node_with_remote_checkpoint(node, action, values)])
+    return flower_records.encode_remote_call_values(action, [call_node_with_remote_checkpoint(node, action, values)])
 
 
 class CachedHostFactory:

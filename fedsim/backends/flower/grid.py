@@ -17,7 +17,7 @@ from flwr.common.constant import ErrorCode
 from flwr.serverapp import Grid
 from flwr.supercore.task_identity import TaskIdentity
 
-from fedsim.backends import records
+from fedsim.backends import flower_records
 from fedsim.backends.flower.client_app import NODE_RECORD, PARTITION_QUERY, TIMING_RECORD
 from fedsim.backends.grid import HostLostError, NodeGrid, NoticeCallback
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
@@ -96,7 +96,7 @@ class FlowerGrid(NodeGrid):
             self._seen.update(new)
             for flower_id in new:
                 question = Message(
-                    records.encode_node_command(PARTITION_QUERY, {}),
+                    flower_records.encode_node_command(PARTITION_QUERY, {}),
                     dst_node_id=flower_id,
                     message_type=MessageType.QUERY,
                 )
@@ -105,7 +105,7 @@ class FlowerGrid(NodeGrid):
             for reply in self.flower_grid.pull_messages(list(questions)) if questions else ():
                 flower_id = questions.pop(reply.metadata.reply_to_message_id)
                 if not reply.has_error():
-                    fields = records.decode_node_command(reply.content)[1]
+                    fields = flower_records.decode_node_command(reply.content)[1]
                     self._register_supernode(flower_id, int(fields["part"]), int(fields["parts"]))
                     self._check_input_files_match(int(fields["part"]), fields.get("files", ()))
                 elif reply.error.code not in LOST_NODE_CODES:
@@ -264,10 +264,11 @@ class FlowerGrid(NodeGrid):
         for node, node_arguments in arguments.items():
             if method in ("save", "restore") and node_arguments[0] is not None:
                 node_arguments = (str(node_arguments[0]), *node_arguments[1:])
-            content = records.encode_remote_call_values(method, node_arguments)
+            content = flower_records.encode_remote_call_values(method, node_arguments)
             self._waiting.append(_PendingNodeRequest(f"{method}-{node}", node, content, MessageType.QUERY))
         answers = {
-            node: records.decode_remote_call_values(content)[0] for node, content in self._wait_for_replies().values()
+            node: flower_records.decode_remote_call_values(content)[0]
+            for node, content in self._wait_for_replies().values()
         }
         self.has_lost_state = False
         return answers

@@ -7,10 +7,9 @@ from typing import Any, ClassVar
 
 from flwr.app import RecordDict
 
-from fedsim.backends import records
+from fedsim.backends import flower_records
 from fedsim.backends.grid import CollectedReplies, PendingTrainingTasks, RoundWork
 from fedsim.backends.host import HostSettings
-from fedsim.backends.hosted_grid import WorkerPoolGrid, WorkerRoundJob
 from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.backends.processes.hosts import WorkerProcessPool
 from fedsim.backends.processes.work_stealing import (
@@ -19,6 +18,7 @@ from fedsim.backends.processes.work_stealing import (
     merge_split_task_replies,
 )
 from fedsim.backends.processes.worker import Worker
+from fedsim.backends.worker_pool_grid import WorkerPoolGrid, WorkerRoundJob
 
 
 class ProcessGrid(WorkerPoolGrid):
@@ -113,7 +113,7 @@ def _decode_if_training_task(request: Any) -> Any:
     Other requests, such as the messages of Flower's built-in strategies, are returned unchanged.
     """
     return (
-        records.decode_task(request)
-        if isinstance(request, RecordDict) and records.is_training_task(request)
+        flower_records.decode_task(request)
+        if isinstance(request, RecordDict) and flower_records.is_training_task(request)
         else request
     )

@@ -15,14 +15,14 @@ from typing import Any
 
 import cloudpickle
 
-from fedsim.backends import hosted_grid
+from fedsim.backends import worker_pool_grid
 from fedsim.backends.grid import NoticeCallback
 from fedsim.backends.heartbeat import WAIT_NOTICE_S, HeartbeatTimer
 from fedsim.backends.host import HostSettings
-from fedsim.backends.hosted_grid import LostError, format_host_name, suggest_memory_savings
 from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.backends.processes.transport import PickledValueWithArrays, SharedMemoryPacker
 from fedsim.backends.shared_memory import SharedMemoryReader
+from fedsim.backends.worker_pool_grid import LostError, format_host_name, suggest_memory_savings
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import attach_class_source_code
 from fedsim.system.process_resources import count_oom_kills
@@ -161,7 +161,7 @@ class WorkerProcessPool:
                 break
             if now - began > limit:
                 raise LostError("timeout", f"{self.name(host)} did not {doing} within {limit:g} s")
-            hung_s = hosted_grid.HEARTBEAT_TIMEOUT_S if handle.has_started else START_TIMEOUT_S
+            hung_s = worker_pool_grid.HEARTBEAT_TIMEOUT_S if handle.has_started else START_TIMEOUT_S
             if handle.seconds_since_heartbeat() > hung_s:
                 raise LostError("hung", f"{self.name(host)} is frozen: no heartbeat for {hung_s:g} s")
         handle.consumed_calls.add(reference)

@@ -16,8 +16,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Reply, Task
+from fedsim.core.aggregation_requests import add_training_statistics, join_partial_replies
 from fedsim.core.contracts import Ids
-from fedsim.core.sums import add_training_statistics, join_partial_replies
 
 ClientCostFunction = Callable[[Ids], npt.NDArray[np.int64]]
 """Returns the number of examples that each of the given clients processes in a round."""

@@ -9,13 +9,13 @@ import ray
 from flwr.app import RecordDict
 from ray.exceptions import ObjectLostError, RayTaskError
 
-from fedsim.backends import records
+from fedsim.backends import flower_records
 from fedsim.backends.host import HostSettings
-from fedsim.backends.hosted_grid import LostError, WorkerPoolGrid, WorkerRoundJob
 from fedsim.backends.ray import transport
 from fedsim.backends.ray.hosts import HostActor, RayActorPool
 from fedsim.backends.ray.transport import LargeArrayRecord, NodeCall, RayJob, SharedRecordRef
 from fedsim.backends.shared_memory import SharedMemory
+from fedsim.backends.worker_pool_grid import LostError, WorkerPoolGrid, WorkerRoundJob
 from fedsim.core.errors import ClusterLostError, HostLostError
 
 
@@ -35,7 +35,7 @@ class _HostActor(HostActor):
         the main process.
         """
         requests = [transport.unpack_node_message(call, attachments, self.reader) for call in calls]
-        are_tasks = all(records.is_training_task(content) for _, content in requests)
+        are_tasks = all(flower_records.is_training_task(content) for _, content in requests)
         replies, seconds, publications = self.host.handle_all(requests, attachments[num_large:])
         # Flower's built-in strategies may keep a reply, so it must not lie in memory that is overwritten.
         shared_refs = (

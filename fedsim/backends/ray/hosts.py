@@ -17,14 +17,14 @@ from ray.exceptions import ActorUnavailableError, GetTimeoutError, OutOfMemoryEr
 from ray.experimental import internal_kv
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from fedsim.backends import hosted_grid, pickling
+from fedsim.backends import flower_record_pickling, worker_pool_grid
 from fedsim.backends.grid import NoticeCallback
 from fedsim.backends.heartbeat import HEARTBEAT_S, WAIT_NOTICE_S, HeartbeatTimer
 from fedsim.backends.host_factory import create_host
-from fedsim.backends.hosted_grid import LostError, format_host_name, suggest_memory_savings
 from fedsim.backends.ray import cluster as ray_cluster
 from fedsim.backends.ray import version_check
 from fedsim.backends.shared_memory import SharedArrayRef, SharedMemory, SharedMemoryReader, has_shared_memory
+from fedsim.backends.worker_pool_grid import LostError, format_host_name, suggest_memory_savings
 from fedsim.clients import gpu
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import attach_class_source_code
@@ -56,7 +56,7 @@ class HostActor:
     host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
 
     def __init__(self, plan: Any, data: Any, nodes: Sequence[int], heartbeat_key: str) -> None:
-        pickling.register_record_picklers()
+        flower_record_pickling.register_record_picklers()
         threading.Thread(target=_send_heartbeats, args=(heartbeat_key,), daemon=True).start()
         self.shared, self.reader, self.shares_memory = SharedMemory(), SharedMemoryReader(), False
         self._free_ram = read_free_ram()
@@ -231,9 +231,9 @@ class RayActorPool:
             limit = min(value for value in (limit_s, self.limit_s, float("inf")) if value is not None)
             if now - began > limit:
                 raise LostError("timeout", f"{self.name(host)} did not {doing} within {limit:g} s")
-            if heartbeat.seconds_since_heartbeat() > hosted_grid.HEARTBEAT_TIMEOUT_S:
+            if heartbeat.seconds_since_heartbeat() > worker_pool_grid.HEARTBEAT_TIMEOUT_S:
                 raise LostError(
-                    "hung", f"{self.name(host)} is frozen: no heartbeat for {hosted_grid.HEARTBEAT_TIMEOUT_S:g} s"
+                    "hung", f"{self.name(host)} is frozen: no heartbeat for {worker_pool_grid.HEARTBEAT_TIMEOUT_S:g} s"
                 )
 
     def wait_for_result_copy(self, reference: Any, host: int, doing: str) -> Any:

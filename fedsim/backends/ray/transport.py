@@ -14,10 +14,10 @@ from typing import Any, TypeGuard
 import ray
 from flwr.app import ArrayRecord, RecordDict
 
-from fedsim.backends import arrays
-from fedsim.backends.arrays import ZeroCopyFlowerArray
-from fedsim.backends.hosted_grid import WorkerRoundJob
+from fedsim.backends import flower_arrays
+from fedsim.backends.flower_arrays import ZeroCopyFlowerArray
 from fedsim.backends.shared_memory import SharedArrayRef, SharedMemory, SharedMemoryReader
+from fedsim.backends.worker_pool_grid import WorkerRoundJob
 
 INLINE_BYTES = 100_000
 """Records up to this size are sent inside the call."""
@@ -129,7 +129,7 @@ def attach_large_reply_arrays(
 def _read_shared_array_record(record: ArrayRecord | SharedRecordRef, reader: SharedMemoryReader) -> ArrayRecord:
     if isinstance(record, ArrayRecord):
         return record
-    return arrays.build_array_record(**{name: reader.read(shared_refs) for name, shared_refs in record.items()})
+    return flower_arrays.build_array_record(**{name: reader.read(shared_refs) for name, shared_refs in record.items()})
 
 
 def _write_arrays_to_shared_memory(shared: SharedMemory, records: Sequence[Any]) -> list[SharedRecordRef]:

@@ -26,7 +26,7 @@ def export(
     """
     from fedsim.analysis.frames import choose_results_database, load_and_check_metrics, open_database_for_reading
     from fedsim.core.errors import ScenarioError
-    from fedsim.metrics.csv_text import escape_text_cells
+    from fedsim.metrics.csv_escaping import escape_text_cells
 
     kind = format or out.suffix.lstrip(".")
     if kind not in ("csv", "parquet"):

@@ -24,7 +24,7 @@ def run(
     --------
     fedsim run mine.yaml --set rounds=20 --out runs/short
     """
-    from fedsim.backends.processes.prestart import prestart_fork_server
+    from fedsim.backends.processes.fork_server_prestart import prestart_fork_server
     from fedsim.core import NonFiniteError
     from fedsim.scenario import find_warnings, load
 

@@ -13,7 +13,7 @@ from fedsim.cli.options import SetOption
 if TYPE_CHECKING:
     from fedsim.core import ClientData
     from fedsim.data import QuadraticData
-    from fedsim.data.summary import PartitionSummary
+    from fedsim.data.partition_summary import PartitionSummary
     from fedsim.scenario import Scenario
 
 
@@ -42,7 +42,7 @@ def data(
     """
     from fedsim.core.errors import ScenarioError
     from fedsim.data import QuadraticData
-    from fedsim.data.summary import summarize_labels
+    from fedsim.data.partition_summary import summarize_labels
     from fedsim.scenario import load
 
     only_for_get = {"NAME": name, "--from": from_, "--source": source}
@@ -120,7 +120,7 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
     import numpy as np
 
     from fedsim.core import TargetSpec
-    from fedsim.core.input_fields import find_input_fields
+    from fedsim.core.model_input_fields import find_input_fields
     from fedsim.data.reading.table_columns import join_names_for_message
     from fedsim.data.reading.table_texts import UntokenizedTextData
     from fedsim.data.table import Table

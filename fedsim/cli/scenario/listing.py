@@ -22,7 +22,7 @@ def _collect_listable_categories() -> dict[str, tuple[str, Callable[[], Mapping[
     Each category has the scenario key that selects one of its components, and a function that lists them.
     """
     from fedsim import compression, data, models, optimizers, participation, strategies
-    from fedsim.core import personal, training_method
+    from fedsim.core import personalization, training_method
     from fedsim.data import partitions
     from fedsim.metrics import config as sinks
     from fedsim.optimizers import server
@@ -32,7 +32,7 @@ def _collect_listable_categories() -> dict[str, tuple[str, Callable[[], Mapping[
     return {
         "strategies": ("strategy: {name: ...}", strategies.get_catalog),
         "corrections": ("strategy: {correction: {name: ...}}", corrections.get_catalog),
-        "personalization": ("personal: {method: ...}", personal.get_catalog),
+        "personalization": ("personal: {method: ...}", personalization.get_catalog),
         "datasets": ("data: {dataset: ...}", data.get_catalog),
         "partitions": ("data: {partition: {kind: ...}}", partitions.get_catalog),
         "models": ("model: {name: ...}", models.get_catalog),

@@ -90,7 +90,7 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
 
     from rich.table import Table
 
-    from fedsim.engine.experiment.assembly import build_experiment
+    from fedsim.engine.experiment.build_from_scenario import build_experiment
     from fedsim.engine.experiment.effective_weights import predict_effective_weights
     from fedsim.participation.buffered import statistics
     from fedsim.participation.buffered.plots import write_arrival_plots

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.stored_input import is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.data.partitioned import (
     Features,
     Partitioned,

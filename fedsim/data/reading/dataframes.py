@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.stored_input import is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
 
 if TYPE_CHECKING:

@@ -1,6 +1,6 @@
 """Store inputs that are a dict of arrays as one array, and pad sequences of different lengths.
 
-See `fedsim.core.input_fields` for the format of a row.
+See `fedsim.core.model_input_fields` for the format of a row.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.input_fields import ATTENTION_MASK, IGNORE_INDEX, InputField, InputFields
+from fedsim.core.model_input_fields import ATTENTION_MASK, IGNORE_INDEX, InputField, InputFields
 from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
-from fedsim.plugins.content_hash import as_array, is_array, is_huggingface_dataset
+from fedsim.plugins.dataset_hash import as_array, is_array, is_huggingface_dataset
 from fedsim.plugins.errors import InvalidPluginError
 
 Array = npt.NDArray[Any]

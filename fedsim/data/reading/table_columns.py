@@ -16,11 +16,11 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.stored_input import is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
 from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX
 from fedsim.data.reading.table_file import TableColumn, TableFile
-from fedsim.plugins.suggestions import did_you_mean
+from fedsim.plugins.typo_suggestions import did_you_mean
 from fedsim.tabular.cells import find_matching_columns
 from fedsim.tabular.header import strip_and_normalize_unicode
 from fedsim.tabular.numbers import Mask, Vector, normalize_number_text

@@ -15,9 +15,9 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.core.config.stored_input import is_loading_run_from_old_release
+from fedsim.core.config.saved_scenarios import is_loading_run_from_old_release
 from fedsim.core.data import TargetArray
-from fedsim.core.input_fields import IGNORE_INDEX
+from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.data.partitioned import Partitioned
 
 Array = npt.NDArray[Any]

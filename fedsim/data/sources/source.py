@@ -17,7 +17,7 @@ from pathlib import Path
 from fedsim.core import ScenarioError
 from fedsim.data.sources.archives import compute_checksum, extract_files
 from fedsim.data.sources.downloads import DatasetFileDownload
-from fedsim.data.sources.packages import run_package_manager
+from fedsim.data.sources.package_downloads import run_package_manager
 from fedsim.system.process_resources import lock_file
 
 DOWNLOAD_ORIGINS = ("publisher", "packages")

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER, check_checkpoint_folder
-from fedsim.metrics.outputs import resolve_output_path
+from fedsim.metrics.output_paths import resolve_output_path
 from fedsim.scenario import Scenario
-from fedsim.system.remote_folder import RemoteCheckpointFolder, is_url
+from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder, is_url
 
 
 def locate_checkpoints(scenario: Scenario, folder: Path, run: str) -> Path | RemoteCheckpointFolder:

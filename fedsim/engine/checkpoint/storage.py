@@ -40,7 +40,7 @@ from fedsim.core.state_serialization import (
 )
 from fedsim.plugins.errors import PluginError
 from fedsim.system.files import check_path_is_valid, create_folder_atomically
-from fedsim.system.remote_folder import Digests, RemoteCheckpointFolder, hash_files
+from fedsim.system.remote_checkpoint_folder import Digests, RemoteCheckpointFolder, hash_files
 
 
 def _upgrade_manifest_from_format_1(manifest: dict[str, Any]) -> dict[str, Any]:

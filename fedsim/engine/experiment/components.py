@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from flwr.app import RecordDict
 
-from fedsim.backends import records
+from fedsim.backends import flower_records
 from fedsim.backends.host import HostSettings
 from fedsim.clients import gpu, reproducible_numerics
 from fedsim.clients.custom.kernel import CustomTrainingFactory
@@ -20,8 +20,8 @@ from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.evaluation_batch_size import DEFAULT_BATCH_SIZE
 from fedsim.clients.gossip.node import GossipSettings
 from fedsim.clients.personal.trainer import create_trainer
-from fedsim.clients.random_projection import RandomProjection
 from fedsim.clients.training import Trainer
+from fedsim.clients.update_random_projection import RandomProjection
 from fedsim.clients.uplink_compression import UplinkSettings
 from fedsim.core import (
     ClientData,
@@ -35,14 +35,14 @@ from fedsim.core import (
     TargetSpec,
     Task,
 )
-from fedsim.core.clusters import ClusteredStrategy
+from fedsim.core.aggregation_requests import DELTA
+from fedsim.core.client_clustering import ClusteredStrategy
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.contracts import WEIGHT, RuleState
 from fedsim.core.flower_project import read_flower_project
-from fedsim.core.sums import DELTA
 from fedsim.core.training_method import BuiltInTraining
 from fedsim.data import QuadraticData
-from fedsim.engine.experiment import uplink as compression
+from fedsim.engine.experiment import uplink_compression as compression
 from fedsim.engine.experiment.async_arrival_schedule import build_arrival_schedule
 from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_client_evaluation
 from fedsim.metrics import Fact
@@ -472,7 +472,9 @@ class Experiment:
     def estimate_training_task_cost(self, node: int, asked: Task | RecordDict) -> float:
         """Estimate the work of a node's training request, as the number of examples that its clients process."""
         # In a message of a built-in Flower strategy, client i is node i.
-        clients = records.read_task_clients(asked) if records.is_training_task(asked) else np.array([node])
+        clients = (
+            flower_records.read_task_clients(asked) if flower_records.is_training_task(asked) else np.array([node])
+        )
         return float(self.trainer.predict_examples_per_client(clients).sum())
 
 

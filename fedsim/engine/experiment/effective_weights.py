@@ -7,8 +7,8 @@ from collections.abc import Iterable
 import numpy as np
 
 from fedsim.core import ClientDots, Cohort, Dot, Population, Rule
-from fedsim.core.coefficients import compute_client_update_coefficients
-from fedsim.core.sums import Vector, create_sums_for_empty_round
+from fedsim.core.aggregation_requests import Vector, create_sums_for_empty_round
+from fedsim.core.update_coefficients import compute_client_update_coefficients
 from fedsim.strategies.lr_rescaling import Rates, compute_rescaling_factors
 
 

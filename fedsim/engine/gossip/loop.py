@@ -21,7 +21,7 @@ from fedsim.engine.round.loop import CompletedRound, RoundLoop
 from fedsim.metrics.events import Notice
 from fedsim.server.gossip import GossipRoundResult, GossipStrategy, decode_replies
 from fedsim.strategies.gossip import GossipState
-from fedsim.strategies.peers.mixing import SparseMixingMatrix, compute_spectral_gap
+from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix, compute_spectral_gap
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from fedsim.clients.evaluation import convert_to_reported_metric_names
 from fedsim.clients.gossip.model_averaging import ParameterTensorSlices
 from fedsim.clients.gossip.node import GossipSettings
 from fedsim.core import Layout
-from fedsim.core.sums import sum_statistics_exactly
+from fedsim.core.aggregation_requests import sum_statistics_exactly
 from fedsim.engine.round.metrics import compute_participation_metrics
 from fedsim.participation.simulator import RoundAttendance
 from fedsim.server.base import sum_vectors_in_order

@@ -19,7 +19,7 @@ from fedsim.core.state_serialization import SAVED_AS
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
-from fedsim.engine.round.suspendable_run import PendingRound, Suspendable
+from fedsim.engine.round.pausable_training import PendingRound, Suspendable
 from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone, Vectors
 from fedsim.metrics.metric import Metric, Round
 from fedsim.metrics.rounds_csv import RoundsCsvWriter

@@ -13,9 +13,9 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.backends.grid import CollectedReplies, RoundWork
+from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.contracts import SUMMED_DIAGNOSTICS, Parameters, RuleState, Vector
 from fedsim.core.state_serialization import SAVED_AS
-from fedsim.core.sums import DELTA
 from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import EvaluationOnWorkers
 from fedsim.engine.experiment.personal_evaluation import PersonalEvaluation

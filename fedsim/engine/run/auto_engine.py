@@ -8,7 +8,7 @@ import numpy as np
 
 from fedsim.clients import gpu
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.experiment.assembly import is_main_thread
+from fedsim.engine.experiment.build_from_scenario import is_main_thread
 from fedsim.models.huggingface import HuggingFace
 from fedsim.scenario import AutoEngine, MultiprocessEngine, RayEngine, SerialEngine
 from fedsim.scenario.sections import to_serial_engine

@@ -19,8 +19,8 @@ import numpy.typing as npt
 from fedsim.backends.grid import NodeGrid
 from fedsim.clients.training import Trainer
 from fedsim.core import ScenarioError
+from fedsim.core.aggregation_requests import group_clients_by_node
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.sums import group_clients_by_node
 from fedsim.engine.run.folder import CLIENT_MODELS_FILE, PARAMS_FILE
 from fedsim.system.files import atomic_write
 

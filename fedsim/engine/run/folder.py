@@ -18,13 +18,13 @@ import numpy.typing as npt
 
 from fedsim.core import DiskError, LockedError, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes, rehash_input_files, resolve_path
-from fedsim.core.config.stored_input import loading_saved_scenario
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.contracts import Parameters
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.state_serialization import save_arrays
-from fedsim.metrics import outputs
+from fedsim.metrics import output_paths
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.spool import SPOOL_FILE
@@ -36,7 +36,7 @@ from fedsim.system.files import atomic_write, check_path_is_valid, remove_tempor
 from fedsim.system.process_resources import lock_file
 
 SCENARIO_FILE, ROUNDS_FILE, PARAMS_FILE, SUMMARY_FILE = "scenario.yaml", "rounds.csv", "params.npz", "summary.json"
-LOCK_FILE, METADATA_FILE, CODE_FOLDER, ERROR_LOG = ".lock", outputs.RUN_INFO_FILE, "code", "error.log"
+LOCK_FILE, METADATA_FILE, CODE_FOLDER, ERROR_LOG = ".lock", output_paths.RUN_INFO_FILE, "code", "error.log"
 CLIENT_MODELS_FILE = "clients.npy"
 """The file with the clients' personal tensors. The module `client_models` describes its format."""
 PREPROCESSING_FILE = "preprocessing.json"
@@ -319,7 +319,7 @@ def write_run_metadata(
         KEY: RUN_FORMAT.version,
         "first_format": first_format,
         "run": run,
-        "began": outputs.OriginalRunPaths.read(folder, home),
+        "began": output_paths.OriginalRunPaths.read(folder, home),
         "folder": os.path.abspath(home or folder),
         "scenario": to_mapping(scenario),
         "scenario_hash": hash,

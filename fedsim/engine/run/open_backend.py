@@ -253,7 +253,7 @@ def wrap_in_multi_round_backend(experiment: Experiment, strategy: ServerStrategy
     This speeds up runs in which only one client trains per round. `grid` is returned unchanged for other runs, and if
     the clients keep state or the strategy is a plugin.
     """
-    from fedsim.backends.hosted_grid import WorkerPoolGrid
+    from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 
     scenario = experiment.scenario
     is_sequential = (

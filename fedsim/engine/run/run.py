@@ -10,10 +10,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.backends.processes.prestart import prestart_fork_server
+from fedsim.backends.processes.fork_server_prestart import prestart_fork_server
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
-from fedsim.core.config.stored_input import loading_saved_scenario
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.checkpoint.location import check_checkpoint_path
 from fedsim.engine.checkpoint.storage import find_newest_checkpoint, list_checkpoints
 from fedsim.engine.experiment import build_experiment
@@ -35,10 +35,10 @@ from fedsim.engine.run.folder import (
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
 from fedsim.engine.run.plugin_files import save_plugin_traceback
-from fedsim.engine.run.previous_result import FINISHED_STATUSES, remove_results_backup, resend_rounds_to_database
+from fedsim.engine.run.results_backup import FINISHED_STATUSES, remove_results_backup, resend_rounds_to_database
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
-from fedsim.metrics.outputs import locate_database_from_summary, resolve_run_database_address
+from fedsim.metrics.output_paths import locate_database_from_summary, resolve_run_database_address
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.summary import read_summary

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy.typing as npt
 
 from fedsim.backends.grid import HostLostError
-from fedsim.backends.hosted_grid import WorkerPoolGrid
+from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 from fedsim.clients import gpu, reproducible_numerics
 from fedsim.core import FedsimError, NonFiniteError, ScenarioError
 from fedsim.core.config.input_files import describe_input_changes, rehash_input_files
@@ -32,8 +32,8 @@ from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
 from fedsim.engine.round.loop import AnyRoundLoop, RunState, noop_round_phase_callback
+from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
 from fedsim.engine.round.server_loop import ServerLoop
-from fedsim.engine.round.suspendable_run import Suspendable, drive_run_to_completion
 from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.engine.run.client_models import write_client_models
 from fedsim.engine.run.folder import (
@@ -51,13 +51,13 @@ from fedsim.engine.run.frozen_weights import hash_frozen_weights
 from fedsim.engine.run.model_files import write_model_files
 from fedsim.engine.run.open_backend import create_training_loop, open_training_backend
 from fedsim.engine.run.plugin_files import copy_plugin_sources
-from fedsim.engine.run.previous_result import (
+from fedsim.engine.run.remote_storage import upload_run_files
+from fedsim.engine.run.results_backup import (
     RunResultsBackup,
     format_database_gap_warning,
     remove_results_backup,
     resend_rounds_to_database,
 )
-from fedsim.engine.run.remote_storage import upload_run_files
 from fedsim.engine.run.run_description import (
     build_run_started_event,
     describe_machine,
@@ -67,7 +67,7 @@ from fedsim.engine.run.run_description import (
     summarize_timing,
 )
 from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, list_csv_columns, list_reported_metrics
-from fedsim.metrics.outputs import resolve_run_database_address
+from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.registry import find_metric
 from fedsim.metrics.rounds_csv import RoundsCsvWriter
@@ -84,7 +84,7 @@ from fedsim.scenario.sections import get_requested_device, requires_deterministi
 from fedsim.store.missing_rounds import find_missing_rounds, read_round_events
 from fedsim.store.sink import DatabaseSink, LocalBufferFileSink
 from fedsim.system.files import atomic_write
-from fedsim.system.remote_folder import CHECK_ACCESS, Digests, RemoteCheckpointFolder
+from fedsim.system.remote_checkpoint_folder import CHECK_ACCESS, Digests, RemoteCheckpointFolder
 from fedsim.system.signals import Stopped, StopSignals
 
 if TYPE_CHECKING:

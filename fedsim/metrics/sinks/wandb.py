@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.events import Evaluated, Event, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.sinks.base import Sink
-from fedsim.metrics.sinks.tracking import (
+from fedsim.metrics.sinks.tracker_helpers import (
     check_tracker_before_training,
     check_tracker_reachable,
     flatten_settings,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from fedsim.core.sums import Vector
+from fedsim.core.aggregation_requests import Vector
 
 _MAX_GRAM_ENTRIES = 1 << 22
 """The maximum number of entries in a temporary Gram matrix, which limits the memory use."""

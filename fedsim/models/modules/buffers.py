@@ -21,8 +21,8 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from fedsim.core import Buffers, ScenarioError
 from fedsim.models.lora.factors import RESIDUAL_BUFFER_NAME
-from fedsim.models.modules.attribute_snapshot import ModuleAttributeSnapshot
-from fedsim.models.modules.tensor_snapshot import are_tensors_equal, restoring_module_tensors
+from fedsim.models.modules.module_attribute_backup import ModuleAttributeSnapshot
+from fedsim.models.modules.restore_after_forward import are_tensors_equal, restoring_module_tensors
 
 DIRECTLY_STORED_DTYPES = (torch.float32, torch.float16, torch.bfloat16)
 """The buffer dtypes whose values are stored directly, and not as a difference from their initial values."""

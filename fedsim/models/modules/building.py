@@ -13,7 +13,7 @@ from torch.nn.parameter import UninitializedParameter
 from fedsim.core import CapacityError, Layout, ScenarioError
 from fedsim.core.contracts import Parameters
 from fedsim.core.errors import FedsimError
-from fedsim.core.input_fields import InputFields
+from fedsim.core.model_input_fields import InputFields
 from fedsim.core.rng import derive_rng_key
 from fedsim.models.config import CustomModel, Model
 from fedsim.models.lora import find_lora

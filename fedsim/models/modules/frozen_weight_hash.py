@@ -10,9 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.core import Layout
-from fedsim.models.modules.attribute_snapshot import BUILTIN_MODULE_ATTRIBUTES
 from fedsim.models.modules.buffers import DIRECTLY_STORED_DTYPES
-from fedsim.plugins.object_state import is_instance_of_user_class
+from fedsim.models.modules.module_attribute_backup import BUILTIN_MODULE_ATTRIBUTES
+from fedsim.plugins.variable_change_detection import is_instance_of_user_class
 
 
 def compute_frozen_weights_sha256(module: nn.Module, layout: Layout) -> str | None:

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.core import ScenarioError
-from fedsim.core.input_fields import ATTENTION_MASK, InputFields
+from fedsim.core.model_input_fields import ATTENTION_MASK, InputFields
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 """The positional and keyword arguments of a call."""
@@ -50,7 +50,7 @@ def unpack_dict_inputs(x: Tensor, fields: InputFields) -> dict[str, Tensor]:
 
     Each row of `x` holds the concatenated inputs of one example. Padding beyond the longest sequence is removed.
 
-    >>> from fedsim.core.input_fields import InputField
+    >>> from fedsim.core.model_input_fields import InputField
     >>> both = InputFields(tuple(InputField(name, (3,), "int64") for name in ("input_ids", "attention_mask")), True)
     >>> unpack_dict_inputs(torch.tensor([[7, 8, 0, 1, 1, 0], [9, 0, 0, 1, 0, 0]]), both)["input_ids"].tolist()
     [[7, 8], [9, 0]]

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from fedsim.core import ScenarioError
-from fedsim.core.input_fields import IGNORE_INDEX
+from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.models.pretrained.loading import find_pad_id, load_config, load_tokenizer, silence_transformers
 
 if TYPE_CHECKING:

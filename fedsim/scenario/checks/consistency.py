@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from fedsim import optimizers
 from fedsim.core import EnvironmentInfo, LocalTrainingConfig, ScenarioError, Strategy
-from fedsim.core.clusters import ClusteredStrategy
+from fedsim.core.client_clustering import ClusteredStrategy
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.strategy.clustered_strategies import check_per_cluster_aggregation_rules

@@ -7,9 +7,9 @@ from typing import Any
 from fedsim.core import EnvironmentInfo
 from fedsim.participation import Participation
 from fedsim.participation.client_selection import ClientSelection
+from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.devices import Devices
 from fedsim.participation.processes.uniform import Uniform
-from fedsim.participation.resampling import is_independent_bernoulli
 from fedsim.scenario.checks.consistency import run_section_validation_method
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 

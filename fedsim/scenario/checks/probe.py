@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import ClientDots, Cohort, Dot, FedsimError, Population, Rule
-from fedsim.core.sums import DELTA, ROUNDING_ERROR_PREFIX
+from fedsim.core.aggregation_requests import DELTA, ROUNDING_ERROR_PREFIX
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.triggers import ProblemIterator, get_dry_run_client_count, register_check

@@ -21,7 +21,7 @@ from fedsim.metrics.registry import MAIN_METRICS, higher_is_better
 from fedsim.scenario import EarlyStoppingConfig, Scenario, override
 from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch, SearchRange
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
-from fedsim.study.search.objective import check_metric_is_reported, remove_early_stopping_target
+from fedsim.study.search.optimized_metric import check_metric_is_reported, remove_early_stopping_target
 
 if TYPE_CHECKING:
     import optuna

@@ -30,7 +30,7 @@ from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.error_messages import did_you_mean, format_value
 from fedsim.scenario.loading import MAX_RUNS
 from fedsim.study.run_execution import PlannedRun, split_finished_and_pending_runs
-from fedsim.study.search.objective import remove_early_stopping_target
+from fedsim.study.search.optimized_metric import remove_early_stopping_target
 from fedsim.study.workers import run_study_jobs
 from fedsim.system.signals import StopSignals
 

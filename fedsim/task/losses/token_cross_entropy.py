@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core import TargetSpec
-from fedsim.core.input_fields import IGNORE_INDEX
+from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.task.loss import OutputKind, TokenMaskingLoss
 from fedsim.task.token_masking import select_unmasked_tokens, trim_target_padding
 

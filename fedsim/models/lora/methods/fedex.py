@@ -23,7 +23,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from fedsim.core.sums import Vector
+from fedsim.core.aggregation_requests import Vector
 from fedsim.models.lora.methods.base import LoraMethod
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from fedsim.core import LocalTrainingConfig
-from fedsim.core.clusters import ClusteredStrategy
+from fedsim.core.client_clustering import ClusteredStrategy
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 

@@ -23,18 +23,18 @@ from fedsim.models.modules.buffers import ModuleBuffers, find_norm_layers_with_r
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.input_output_hooks import has_dynamic_padding
 from fedsim.models.modules.mlp_detection import is_plain_mlp
-from fedsim.models.modules.output_check import (
+from fedsim.models.modules.model_output_check import (
     check_model_output,
     format_model_name,
     hash_frozen_tensors,
     hash_module_attributes,
     reject_stateful_loss,
 )
-from fedsim.models.modules.tensor_snapshot import add_noise_to_weights, restoring_module_tensors
+from fedsim.models.modules.restore_after_forward import add_noise_to_weights, restoring_module_tensors
 from fedsim.models.modules.tied_weights import find_tensors_sharing_memory
 from fedsim.plugins.errors import format_error
-from fedsim.plugins.object_state import find_changed_variable_names
 from fedsim.plugins.randomness import UnseededError, rejecting_unseeded_generators
+from fedsim.plugins.variable_change_detection import find_changed_variable_names
 from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
 

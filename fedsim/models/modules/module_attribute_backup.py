@@ -8,7 +8,11 @@ from typing import Any
 from torch import nn
 from torch.jit import ScriptModule
 
-from fedsim.plugins.object_state import hash_variables, is_builtin_or_numeric_object, is_instance_of_user_class
+from fedsim.plugins.variable_change_detection import (
+    hash_variables,
+    is_builtin_or_numeric_object,
+    is_instance_of_user_class,
+)
 
 BUILTIN_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 """The attributes of every module: `training`, and the dictionaries of its tensors, submodules and hooks."""

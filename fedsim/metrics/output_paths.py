@@ -67,7 +67,7 @@ def resolve_run_database_address(run_folder: Path, given: str | None, home: Path
     `given` is the address from the scenario key `metrics.store`. If that key is not set, the database is the file
     `fedsim.db` in a default folder. The default folder is `home` if given, and otherwise the run folder's parent.
     """
-    from fedsim.metrics.address import get_sqlite_file, parse_store_address
+    from fedsim.metrics.database_address import get_sqlite_file, parse_store_address
 
     if given is None:
         return str((home or run_folder.absolute().parent) / "fedsim.db")
@@ -77,7 +77,7 @@ def resolve_run_database_address(run_folder: Path, given: str | None, home: Path
 
 def locate_database_from_summary(run_folder: Path, summary: Mapping[str, Any]) -> str | None:
     """Return the current address of the results database named in a run's summary, or None if it no longer exists."""
-    from fedsim.metrics.address import get_sqlite_file, parse_store_address
+    from fedsim.metrics.database_address import get_sqlite_file, parse_store_address
 
     address = summary.get("store")
     if not isinstance(address, str) or not address:

@@ -9,17 +9,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.stored_input import is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames, convert_dataframe_to_arrays
 from fedsim.data.reading.table_columns import join_names_for_message
-from fedsim.plugins.content_hash import (
-    as_array,
-    is_array,
-    is_dataframe,
-    is_dataset,
-    is_huggingface_dataset,
-    is_map_style_dataset,
-)
 from fedsim.plugins.dataset_cache import (
     CachedExamples,
     drop_cached_examples,
@@ -27,8 +19,16 @@ from fedsim.plugins.dataset_cache import (
     tracking_dataset_memory_use,
     warn_if_loaded_data_is_large,
 )
+from fedsim.plugins.dataset_hash import (
+    as_array,
+    is_array,
+    is_dataframe,
+    is_dataset,
+    is_huggingface_dataset,
+    is_map_style_dataset,
+)
 from fedsim.plugins.errors import InvalidPluginError
-from fedsim.plugins.suggestions import did_you_mean
+from fedsim.plugins.typo_suggestions import did_you_mean
 
 Array = npt.NDArray[Any]
 Part = tuple[Array, Array]

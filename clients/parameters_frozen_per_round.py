@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.clients.storage_formats import Ids, Rows
-from fedsim.core.sums import DELTA, ClientBatchVectors, LinearSum, NodeRequest, Vector
+from fedsim.core.aggregation_requests import DELTA, ClientBatchVectors, LinearSum, NodeRequest, Vector
 
 
 @dataclass(frozen=True)

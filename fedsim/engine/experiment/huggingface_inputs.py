@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.core.input_fields import IGNORE_INDEX
+from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyArray, LazyData
 from fedsim.data.reading.dict_inputs import pack_and_pad_inputs

@@ -13,7 +13,7 @@ from urllib.parse import quote
 from sqlalchemy import URL, Connection, Engine, create_engine, event
 
 from fedsim.core.errors import ScenarioError
-from fedsim.metrics.address import get_sqlite_file
+from fedsim.metrics.database_address import get_sqlite_file
 from fedsim.system.filesystems import find_mount, supports_cross_machine_locks
 
 log = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ import anyio
 from anyio.to_thread import run_sync
 from fastapi.sse import ServerSentEvent
 
-from fedsim.service.downsampling import select_downsampled_indices
+from fedsim.service.curve_downsampling import select_downsampled_indices
 from fedsim.service.run_comparison import to_json_list
 from fedsim.store import queries
 from fedsim.store.database import Store

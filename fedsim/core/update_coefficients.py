@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from fedsim.core.aggregation_requests import DELTA, MODEL_LAG, ClientDots, ClientRows, Dot, SumRequest, Vector
 from fedsim.core.contracts import Cohort, ConstantDuringRun, Rule
-from fedsim.core.sums import DELTA, MODEL_LAG, ClientDots, ClientRows, Dot, SumRequest, Vector
 
 T = TypeVar("T")
 

@@ -9,10 +9,10 @@ from torch.jit import ScriptModule
 
 from fedsim.core import ScenarioError
 from fedsim.models.config import Model
-from fedsim.models.modules.attribute_snapshot import BUILTIN_MODULE_ATTRIBUTES
+from fedsim.models.modules.module_attribute_backup import BUILTIN_MODULE_ATTRIBUTES
 from fedsim.plugins.extension_point import PluginConfig
-from fedsim.plugins.object_state import find_changed_variable_names, hash_module_variables, hash_variables
 from fedsim.plugins.reference import find_definition_file_and_line
+from fedsim.plugins.variable_change_detection import find_changed_variable_names, hash_module_variables, hash_variables
 from fedsim.task import Loss
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.plugins.errors import PluginError
-from fedsim.plugins.object_state import find_changed_variable_names, hash_module_variables, hash_variables
+from fedsim.plugins.variable_change_detection import find_changed_variable_names, hash_module_variables, hash_variables
 
 
 @contextmanager

@@ -17,9 +17,9 @@ from fedsim.conformance.simulator import (
     simulate,
 )
 from fedsim.core import Cohort, Rule
-from fedsim.core.coefficients import compute_client_update_coefficients, replace_array_in_state
+from fedsim.core.aggregation_requests import DELTA, ClientDots, ClientRows, SumRequest, Vector
 from fedsim.core.contracts import Ids
-from fedsim.core.sums import DELTA, ClientDots, ClientRows, SumRequest, Vector
+from fedsim.core.update_coefficients import compute_client_update_coefficients, replace_array_in_state
 
 COHORTS = [[0, 1, 4], [], [2], [0, 3, 4], [1, 2], [0, 1, 2, 3, 4]]
 PROBABILITIES = (1.0, 0.3, 0.5, 0.9, 0.2)

@@ -14,9 +14,9 @@ from fedsim.clients.kernels.data_loading import copy_to_tensor
 from fedsim.core import Layout
 from fedsim.core.contracts import Parameters
 from fedsim.models.modules import random_generators
-from fedsim.models.modules.attribute_snapshot import ModuleAttributeSnapshot
 from fedsim.models.modules.buffers import ModuleBuffers, set_training_mode
 from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.models.modules.module_attribute_backup import ModuleAttributeSnapshot
 from fedsim.models.modules.shared_frozen_weights import are_tensors_bitwise_equal
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 from fedsim.task import Loss

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.clients.random_projection import MAX_UNPROJECTED_SIZE
+from fedsim.clients.update_random_projection import MAX_UNPROJECTED_SIZE
 from fedsim.core import (
     ClientData,
     FedsimError,
@@ -19,13 +19,13 @@ from fedsim.core import (
     TargetSpec,
 )
 from fedsim.core.config.input_files import HashedInputFile, require_unchanged_input_files
-from fedsim.core.config.stored_input import is_loading_run_from_old_release, is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_run_from_old_release, is_loading_saved_scenario
 from fedsim.core.contracts import Vector
 from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyData
 from fedsim.data.reading.arrays import detect_channels_last
 from fedsim.data.reading.targets import convert_labels_to_regression_targets, require_binary_targets
-from fedsim.engine.experiment import uplink
+from fedsim.engine.experiment import uplink_compression
 from fedsim.engine.experiment.async_arrival_schedule import check_arrival_schedule, is_arrival_schedule_synchronous
 from fedsim.engine.experiment.components import Experiment, build_environment_info
 from fedsim.engine.experiment.reported_metrics import explain_missing_metric
@@ -33,9 +33,9 @@ from fedsim.models import Model
 from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora.factors import AdapterLayout, mask_parameters_frozen_in_round
+from fedsim.participation.cohort_resampling import is_independent_bernoulli, make_cohort_sampler
 from fedsim.participation.devices import Devices, build_process_and_clock
 from fedsim.participation.held_out_clients import ProcessWithoutHeldOutClients, draw_held_out_clients
-from fedsim.participation.resampling import is_independent_bernoulli, make_cohort_sampler
 from fedsim.participation.simulator import count_local_steps
 from fedsim.scenario import Scenario, add_source_locations, hash_input_files
 from fedsim.scenario.checks.probe import explain_unsupported_probe
@@ -117,7 +117,7 @@ def convert_data_for_model(scenario: Scenario, data: ClientData) -> ClientData:
     if not isinstance(data, Partitioned):
         return data
     if isinstance(scenario.model, HuggingFace):
-        from fedsim.engine.experiment.pretrained_data import (
+        from fedsim.engine.experiment.huggingface_inputs import (
             prepare_data_for_huggingface_model,  # It imports transformers.
         )
 
@@ -248,10 +248,10 @@ def _build_experiment_components(
         _ = experiment.evaluator  # This rejects a faulty model or loss before round 1.
     size = experiment.trainer.layout.size  # This rejects a model that does not fit the data before round 1.
     if experiment.uplink_compression_settings is not None:
-        changes = uplink.do_clients_upload_state_changes(strategy.rule, population)
-        uplink.check_codec(
+        changes = uplink_compression.do_clients_upload_state_changes(strategy.rule, population)
+        uplink_compression.check_codec(
             experiment.uplink_compression_settings.codec,
-            uplink.compute_update_length(scenario, size),
+            uplink_compression.compute_update_length(scenario, size),
             sends_differences=changes,
         )
     if experiment.lora_adapters is not None:
@@ -274,7 +274,7 @@ def _check_lora_adapters(adapters: AdapterLayout, scenario: Scenario) -> None:
     for round in (1, 2):
         paused = mask_parameters_frozen_in_round(adapters.lora, adapters.layout, round)
         if paused is not None and scenario.uplink is not None:
-            uplink.check_codec(scenario.uplink, int((~paused).sum()))
+            uplink_compression.check_codec(scenario.uplink, int((~paused).sum()))
 
 
 def _check_probe_supports_rule(rule: Rule, population: Population, size: int, name: str) -> None:

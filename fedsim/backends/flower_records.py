@@ -12,11 +12,11 @@ import numpy as np
 import numpy.typing as npt
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
-from fedsim.backends import arrays
+from fedsim.backends import flower_arrays
 from fedsim.core import Failure, Reply, Task
+from fedsim.core.aggregation_requests import deserialize_sum_request
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
 from fedsim.core.messages import AsyncTrainingJobs, ClientTrainingJob
-from fedsim.core.sums import deserialize_sum_request
 
 MODEL = "model"
 TASK = "task"
@@ -34,7 +34,7 @@ def build_model_record(params_record: ArrayRecord, order: ClientInstructions) ->
     if not order.shared:
         return params_record
     shared = {SHARED + name: array for name, array in order.shared.items()}
-    return arrays.build_array_record(**{PARAMS: params_record[PARAMS].numpy(), **shared})
+    return flower_arrays.build_array_record(**{PARAMS: params_record[PARAMS].numpy(), **shared})
 
 
 def build_async_model_versions_record(task: Task) -> ArrayRecord:
@@ -47,7 +47,7 @@ def build_async_model_versions_record(task: Task) -> ArrayRecord:
     versions = {f"{VERSION}{version}": params for version, params in task.buffered.models.items()}
     for version, order in task.buffered.instructions.items():
         versions |= {f"{VERSION}{version}:{name}": array for name, array in order.shared.items()}
-    return arrays.build_array_record(**{PARAMS: task.params, **versions})
+    return flower_arrays.build_array_record(**{PARAMS: task.params, **versions})
 
 
 def _decode_async_training_work(header: Mapping[str, Any], model: Any) -> AsyncTrainingJobs:
@@ -180,7 +180,10 @@ def encode_reply(reply: Reply) -> RecordDict:
         [reply.clients.astype(np.int64, copy=False).tobytes(), *(array.tobytes() for array in reply.scalars)]
     )
     return RecordDict(
-        {SUMS: arrays.build_array_record(**reply.sums), REPLY: ConfigRecord({HEADER: json.dumps(header), RAW: raw})}
+        {
+            SUMS: flower_arrays.build_array_record(**reply.sums),
+            REPLY: ConfigRecord({HEADER: json.dumps(header), RAW: raw}),
+        }
     )
 
 

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from flwr.app import Message, RecordDict
 
-from fedsim.backends import pickling, records
+from fedsim.backends import flower_record_pickling, flower_records
 from fedsim.backends.grid import HostLostError, NodeGrid, NoticeCallback
 from fedsim.backends.host import HostSettings
 from fedsim.core import CapacityError, ClusterLostError, FedsimError, Task
@@ -57,7 +57,11 @@ class WorkerRoundJob:
         Return pairs ((node, task, ...), client ids), where the node is the group of clients that receives the task.
         Messages of Flower's built-in strategies are skipped.
         """
-        return [(call, records.read_task_clients(call[1])) for call in self.calls if records.is_training_task(call[1])]
+        return [
+            (call, flower_records.read_task_clients(call[1]))
+            for call in self.calls
+            if flower_records.is_training_task(call[1])
+        ]
 
 
 class WorkerPoolInterface(Protocol):
@@ -163,7 +167,7 @@ class WorkerPoolGrid(NodeGrid):
         notice: NoticeCallback | None = None,
     ) -> None:
         super().__init__(len(costs), notice)
-        pickling.register_record_picklers()
+        flower_record_pickling.register_record_picklers()
         self.timeout_s = timeout_s
         self.stateful = stateful
         others = tuple(sorted(costs.keys() - {node for host_class in classes for node in host_class.nodes}))
@@ -290,7 +294,9 @@ class WorkerPoolGrid(NodeGrid):
         """Mark the clients that crashed their worker process in this round, so that the retry skips them."""
         crashed = self._crashed.get(job.round)
         if crashed:
-            job.calls = [(node, records.mark_clients_failed(task, crashed), *more) for node, task, *more in job.calls]
+            job.calls = [
+                (node, flower_records.mark_clients_failed(task, crashed), *more) for node, task, *more in job.calls
+            ]
 
     def gather_replies(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
         """Wait for the training replies of all worker processes.
