@@ -63,7 +63,7 @@ services:
       - --disable-usage-stats
       - --block
     healthcheck: &ray-healthcheck
-      test: ["CMD", "python", "-c", "from fedsim.backends.ray.cluster import check_reachable as check; check('ray-head:6379')"]
+      test: ["CMD", "python", "-c", "from fedsim.backends.ray.cluster import check_cluster_reachable as check; check('ray-head:6379')"]
       interval: 15s
       timeout: 12s
       retries: 4

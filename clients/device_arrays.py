@@ -1,7 +1,7 @@
 """GPU arrays with NumPy's interface, so that aggregation and drift corrections need only one implementation.
 
-On a CPU, the updates of clients are NumPy arrays. On a GPU they are `NumpyLikeGpuArray`s, which implement NumPy's dispatch
-protocols (NEP 13 and NEP 18) with PyTorch, as CuPy does with its own kernels. An expression such as
+On a CPU, the updates of clients are NumPy arrays. On a GPU they are `NumpyLikeGpuArray`s, which implement NumPy's
+dispatch protocols (NEP 13 and NEP 18) with PyTorch, as CuPy does with its own kernels. An expression such as
 `np.where(mask, a - b, 0.0)` then runs on the GPU and has the dtype that NumPy would give it.
 
 - An operand that is a NumPy array is copied to the GPU.
@@ -175,7 +175,7 @@ class NumpyLikeGpuArray(NDArrayOperatorsMixin):
         return float(self.tensor)
 
     def __repr__(self) -> str:
-        return f"DeviceArray({self.tensor!r})"
+        return f"NumpyLikeGpuArray({self.tensor!r})"
 
     def __getitem__(self, key: Any) -> NumpyLikeGpuArray:
         return NumpyLikeGpuArray(self.tensor[self._convert_numpy_index_to_torch(key)])

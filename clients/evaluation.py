@@ -74,7 +74,7 @@ class Evaluator:
     Parameters
     ----------
     weights : each client's weight in the objective. Only a quadratic problem uses them.
-    device : a device name, or the worker's `TrainingDevice`, so that training and evaluation share one copy of the model.
+    device : a device name, or the worker's `TrainingDevice`, so that training and evaluation share one model.
     batch_size : the number of examples in a batch. By default, `choose_batch_size` decides.
     sized_for : the device for which the default batch size is chosen, if the workers use another device than `device`.
     kernel : the name of the implementation of local training. Evaluation computes convolutions in the same way.

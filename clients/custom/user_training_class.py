@@ -126,10 +126,10 @@ class _QuadraticExampleSource:
 
     def __init__(self, data: QuadraticData, device: torch.device) -> None:
         self._data, self._device = data, device
-        self.black_pixel: Tensor | None = None
+        self.normalized_black_pixel_value: Tensor | None = None
         self.dataset_key = id(data)
         self.example_counts = data.num_examples
-        self.example_bytes = 4 * data.centers.shape[1]
+        self.bytes_per_example = 4 * data.centers.shape[1]
 
     def gather_examples(
         self, clients: npt.NDArray[np.int64], positions: npt.NDArray[np.int64]

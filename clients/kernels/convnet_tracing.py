@@ -135,7 +135,7 @@ class TracedLayerSequence:
 
 
 def trace_module_into_layer_sequence(module: nn.Module, input_shape: tuple[int, ...]) -> TracedLayerSequence | None:
-    """Express a module as a plain sequence of supported layers (a `TracedLayerSequence`), or return None if that is impossible.
+    """Express a module as a plain sequence of supported layers, or return None if that is impossible.
 
     The chain matches the module in its current mode, train or eval.
 

@@ -138,12 +138,12 @@ class CpuExampleSource:
         self._data, self._device = data, device
         self.seeded_data = data if isinstance(data, SeededClientData | LazyData) else None
         """The dataset if it may draw random numbers when it returns training batches, and otherwise None."""
-        self.black_pixel: Tensor | None = None
+        self.normalized_black_pixel_value: Tensor | None = None
         if isinstance(data, LazyData) and data.mean is not None and data.std is not None:
-            self.black_pixel = -copy_to_tensor(data.mean, device) / copy_to_tensor(data.std, device)
+            self.normalized_black_pixel_value = -copy_to_tensor(data.mean, device) / copy_to_tensor(data.std, device)
         self.dataset_key = id(data)
         self.example_counts = data.num_examples
-        self.example_bytes = 4 * prod(data.input_shape)
+        self.bytes_per_example = 4 * prod(data.input_shape)
 
     def gather_examples(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
         """Read clients' examples (x, y) on the CPU, and copy them to the training device.
@@ -172,14 +172,14 @@ class OnDeviceExampleSource:
         self._data = data  # This reference keeps `id(data)`, the key in `_DEVICE_DATASETS`, from being reused.
         self._x, self._y = as_readonly_tensor(data.x, device), as_readonly_tensor(data.y, device)
         self._order, self._offsets, self._divisor = data.order, data.offsets, data.divisor
-        self._statistics, self.black_pixel = None, None
+        self._statistics, self.normalized_black_pixel_value = None, None
         if data.mean is not None and data.std is not None:
             self._statistics = copy_to_tensor(data.mean, device), copy_to_tensor(data.std, device)
-            self.black_pixel = -self._statistics[0] / self._statistics[1]
+            self.normalized_black_pixel_value = -self._statistics[0] / self._statistics[1]
         self.dataset_key = id(data)
         self._device = device
         self.example_counts = data.num_examples
-        self.example_bytes = 4 * prod(data.input_shape)
+        self.bytes_per_example = 4 * prod(data.input_shape)
 
     def gather_examples(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
         """Return clients' examples (x, y) from the copy of the dataset on the training device.

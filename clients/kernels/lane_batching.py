@@ -473,8 +473,8 @@ class _MultiLaneExampleSource:
         steps, padded_size = len(part[0].widths), max(part[0].widths, default=0)
         draws = [[*same_draw] for _, same_draw in groupby(part, lambda sampled: id(sampled.batches))]
         drawn = [(same_draw[0].batches, np.concatenate([sampled.rows for sampled in same_draw])) for same_draw in draws]
-        self.dataset_key, self.black_pixel = None, None
-        self.example_bytes = part[0].kernel.source.bytes_per_example
+        self.dataset_key, self.normalized_black_pixel_value = None, None
+        self.bytes_per_example = part[0].kernel.source.bytes_per_example
         self._clients = np.concatenate([sampled.lane.clients for sampled in part])
         self._sources = [same_draw[0].kernel.source for same_draw in draws]
         self._source_indices = np.arange(len(draws)).repeat([len(rows) for _, rows in drawn])

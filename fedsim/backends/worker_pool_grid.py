@@ -2,7 +2,7 @@
 
 Each host gets one call per round and replies once. Results must be bitwise identical to those of the serial backend.
 Hosts therefore run the same `Host` class, replies hold one sum per node (group of clients), and nothing depends on the
-order in which replies arrive. A subclass provides a `WorkerPoolInterface`, which starts the hosts and sends calls to them.
+order in which replies arrive. A subclass provides a `WorkerPoolInterface`, which starts the hosts and calls them.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 Clients are grouped into nodes. Each node computes its part of a sum in float64, and the server adds up the parts.
 `LinearSum` and `Dot` request sums, so that no individual vector leaves its node. `ClientRows` and `ClientDots` request
-one row per client. `plan_requested_update_sums` decides which requests are sent, `select_request_for_node` splits them by node, and
-`combine_node_replies` combines the results.
+one row per client. `plan_requested_update_sums` decides which requests are sent, `select_request_for_node` splits
+them by node, and `combine_node_replies` combines the results.
 
 Vectors have names. `delta` is a client's update, and its memory h_i is the last update that the client sent. Client
 hooks (`fedsim.core.client_hooks`) can produce other vectors, such as SCAFFOLD's `control`, and store them under the

@@ -68,7 +68,8 @@ class PartitionSummary:
     def total_variation_distance(self) -> Floats:
         """The total variation distance, from 0 to 1, between each client's label distribution and the overall one.
 
-        >>> PartitionSummary(np.array([2, 2]), np.arange(2), np.array([[2, 0], [0, 2]])).total_variation_distance.tolist()
+        >>> summary = PartitionSummary(np.array([2, 2]), np.arange(2), np.array([[2, 0], [0, 2]]))
+        >>> summary.total_variation_distance.tolist()
         [0.5, 0.5]
         """
         distance: Floats = 0.5 * np.abs(self.label_shares - self.overall_label_shares).sum(axis=1)

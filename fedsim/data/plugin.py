@@ -1,7 +1,7 @@
 """Custom datasets: a user's function, class or object that provides the examples.
 
-`fedsim.data.reading.dataset_to_arrays` lists the accepted forms of examples. The user's code receives its own options by name,
-and any of the arguments `seed`, `folder`, `clients` and `test_fraction` that it declares.
+`fedsim.data.reading.dataset_to_arrays` lists the accepted forms of examples. The user's code receives its own
+options by name, and any of the arguments `seed`, `folder`, `clients` and `test_fraction` that it declares.
 """
 
 from __future__ import annotations

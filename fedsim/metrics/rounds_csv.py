@@ -47,8 +47,8 @@ def format_row(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
 class RoundsCsvWriter:
     """Writes rounds.csv, the table with one row of metrics per round, during a run.
 
-    An existing file is continued; call `remove_rounds_after` to return to an earlier round. Before saving the checkpoint of a
-    round, call `flush_to_disk` and make sure that `last_written_round` has reached that round.
+    An existing file is continued; call `remove_rounds_after` to return to an earlier round. Before saving the
+    checkpoint of a round, call `flush_to_disk` and make sure that `last_written_round` has reached that round.
     """
 
     def __init__(self, path: str | Path, columns: Sequence[str]) -> None:

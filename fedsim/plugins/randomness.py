@@ -63,7 +63,7 @@ def restoring_global_generators() -> Iterator[None]:
     with _generator_lock:
         python, legacy, torch = random.getstate(), np.random.get_state(), sys.modules.get("torch")  # noqa: NPY002
         generator = getattr(torch, "default_generator", None)
-        state = None if generator is None else generator.get_visit_rates_and_walker_positions()
+        state = None if generator is None else generator.get_state()
         try:
             yield
         finally:
@@ -100,7 +100,7 @@ def get_random_generator_states() -> tuple[Any, ...]:
     """
     legacy: Any = np.random.get_state()  # noqa: NPY002
     generator = getattr(sys.modules.get("torch"), "default_generator", None)
-    torch_state = None if generator is None else generator.get_visit_rates_and_walker_positions().numpy().tobytes()
+    torch_state = None if generator is None else generator.get_state().numpy().tobytes()
     return random.getstate(), legacy[1].tobytes(), legacy[2:], torch_state
 
 

@@ -189,7 +189,7 @@ class _VariableHashingPickler(pickle.Pickler):
         if torch is not None and isinstance(value, torch.Tensor):
             return tuple, ((str(value.dtype), tuple(value.shape), self._compute_checksum(value)),)
         if torch is not None and isinstance(value, torch.Generator):
-            return tuple, ((_compute_checksum(value.get_visit_rates_and_walker_positions().numpy()),),)
+            return tuple, ((_compute_checksum(value.get_state().numpy()),),)
         if torch is not None and isinstance(value, torch.nn.Module):
             # Leave out the training mode, which is set before each use, and the many empty hook tables.
             attributes = {n: v for n, v in vars(value).items() if n != "training" and (not isinstance(v, dict) or v)}

@@ -49,7 +49,7 @@ class ParsedYamlDocument:
 
 
 def parse_yaml_document(data: bytes, file: str, source: SourceKind = "file") -> ParsedYamlDocument:
-    """Parse one YAML document. Invalid input is reported in `ParsedYamlDocument.problems` and never raises an exception."""
+    """Parse one YAML document. Invalid input is reported in the result's `problems` and never raises an exception."""
 
     def reject(message: str, line: int = 1, column: int = 1) -> ParsedYamlDocument:
         return ParsedYamlDocument(None, (Problem(file, line, column, "", message),), complete=False)

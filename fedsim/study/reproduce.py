@@ -159,7 +159,7 @@ def _is_metric_measured_in_round(scenario: Scenario, metric: str, round: int) ->
 
 
 def _get_scenario_card(scenario: Scenario) -> Card:
-    assert scenario.card is not None, "read_card rejects a scenario without a card"
+    assert scenario.card is not None, "a scenario without a card was rejected when it was loaded"
     return scenario.card
 
 
@@ -266,7 +266,8 @@ def hash_data_by_seed(scenario: Scenario, comparison: Comparison) -> dict[str, s
 def compute_dataset_sha256(data: Any) -> str:
     """Return the SHA-256 of all named arrays in a dataset: features, targets and the partition.
 
-    >>> compute_dataset_sha256([np.zeros(2)]) == compute_dataset_sha256([np.zeros(2)]) != compute_dataset_sha256([np.zeros(3)])
+    >>> first, equal, longer = (compute_dataset_sha256([np.zeros(size)]) for size in (2, 2, 3))
+    >>> first == equal != longer
     True
     """
     digest = sha256()

@@ -181,8 +181,8 @@ def hash_files(folder: Path) -> Digests:
 def call_node_with_remote_checkpoint(node: Any, method: str, arguments: Sequence[Any]) -> Any:
     """Call a method of a node (a group of clients) by name, with support for remote checkpoint folders.
 
-    If the first argument is a `RemoteCheckpointFolder`, the method receives a temporary local folder instead. The files are
-    downloaded before a restore, and uploaded after a save.
+    If the first argument is a `RemoteCheckpointFolder`, the method receives a temporary local folder instead. The
+    files are downloaded before a restore, and uploaded after a save.
     """
     if not arguments or not isinstance(arguments[0], RemoteCheckpointFolder):
         return getattr(node, method)(*arguments)

@@ -58,8 +58,10 @@ def normalize_number_text(cell: str, mark: DecimalMark) -> str | None:
 
     Return "nan" for a missing value, and None if the cell is not a number.
 
-    >>> normalize_number_text("1.234,5", "comma"), normalize_number_text("1.234,5", "point"), normalize_number_text(" ? ", "point")
-    ('1234.5', None, 'nan')
+    >>> normalize_number_text("1.234,5", "comma"), normalize_number_text("1.234,5", "point")
+    ('1234.5', None)
+    >>> normalize_number_text(" ? ", "point")
+    'nan'
     """
     if not cell.isascii():  # no-break spaces, full-width digits, the typographic minus; but 10² is not 102
         cell = "".join(

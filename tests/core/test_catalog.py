@@ -79,10 +79,10 @@ PARTITION = """
 from dataclasses import dataclass
 from typing import Literal
 import numpy as np
-from fedsim.data.partitions.config import PoolPartition
+from fedsim.data.partitions.config import PooledDataPartition
 
 @dataclass(frozen=True, kw_only=True)
-class InTurn(PoolPartition):
+class InTurn(PooledDataPartition):
     \"""Examples dealt in turn.\"""
 
     kind: Literal["in_turn"] = "in_turn"

@@ -9,7 +9,7 @@ import pytest
 pytestmark = pytest.mark.slow
 ENDING = """
 import gc, sys
-from fedsim.system.garbage_collection import skip_final_collection
+from fedsim.system.garbage_collection import skip_garbage_collection_at_exit
 
 class Logging:
     def __init__(self):
@@ -20,7 +20,7 @@ class Logging:
         self.file.close()
 
 before, kept = gc.get_freeze_count(), Logging() if sys.argv[1:] else None
-skip_final_collection()
+skip_garbage_collection_at_exit()
 print(gc.get_freeze_count() > before)
 """
 

@@ -400,9 +400,9 @@ def test_sixteen_recorders_start_one_store_together(tmp_path: Path) -> None:
 KILLED = """
 import os, sys
 from fedsim.metrics import RoundDone, RunStarted
-from fedsim.metrics.recorder import Recorder
+from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.store.sink import DatabaseSink
-recorder = Recorder([DatabaseSink(sys.argv[1], sys.argv[2], busy_s=0.05)])
+recorder = RunEventRecorder([DatabaseSink(sys.argv[1], sys.argv[2], busy_s=0.05)])
 recorder.emit(RunStarted(run="a", name="toy", strategy="fedavg", seed=1, num_clients=3, rounds=5))
 for r in range(1, 11):
     recorder.emit(RoundDone(run="a", round=r, values={"train_loss": 1.0 / r}))

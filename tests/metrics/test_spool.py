@@ -120,8 +120,8 @@ def test_killed_process_releases_its_lock(spool: UndeliveredEventFile) -> None:
     program = (
         "import os, sys\n"
         "from fedsim.metrics import RolledBack\n"
-        "from fedsim.metrics.spool import Spool\n"
-        "Spool(sys.argv[1]).append([RolledBack(run='a', round=1)])\n"
+        "from fedsim.metrics.spool import UndeliveredEventFile\n"
+        "UndeliveredEventFile(sys.argv[1]).append([RolledBack(run='a', round=1)])\n"
         "os.kill(os.getpid(), 9)\n"
     )
     assert subprocess.run([sys.executable, "-c", program, spool.path], timeout=60).returncode == -9

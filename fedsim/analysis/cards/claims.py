@@ -133,7 +133,8 @@ def check_claim_against_round_count(claim: Claim, rounds: Sequence[RoundsToTarge
     >>> claim = Claim(says="", metric="rounds_to_target", of="a", below=87)
     >>> check_claim_against_round_count(claim, [RoundsToTarget(45), RoundsToTarget(48), RoundsToTarget(46)]).verdict
     'holds'
-    >>> [check_claim_against_round_count(claim, [RoundsToTarget(last, censored=True)] * 3).verdict for last in (50, 100)]
+    >>> unfinished = [[RoundsToTarget(last, censored=True)] * 3 for last in (50, 100)]
+    >>> [check_claim_against_round_count(claim, runs).verdict for runs in unfinished]
     ['undecided', 'fails']
     """
     limit = float(claim.comparison_baseline)

@@ -60,8 +60,8 @@ def get_config_options(config: Any, *, preset: bool = False) -> dict[str, Any]:
 def format_option_value_for_label(value: Any) -> str:
     """Format an option's value for a short label.
 
-    >>> format_option_value_for_label(0.50), format_option_value_for_label(None), format_option_value_for_label((0.5,) * 60)
-    ('0.5', 'null', '[60 values]')
+    >>> [format_option_value_for_label(value) for value in (0.50, None, (0.5,) * 60)]
+    ['0.5', 'null', '[60 values]']
     """
     if isinstance(value, bool | None):
         return json.dumps(value)

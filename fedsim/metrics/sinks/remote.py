@@ -23,7 +23,7 @@ SERVICE_SPOOL_FILE = "spool-service.jsonl"
 
 EVENTS_ROUTE = "/api/events"
 TIMEOUT_S = 4.0
-"""The HTTP timeout in seconds. It is shorter than `RunEventRecorder.flush` waits, so events are spooled before a checkpoint."""
+"""The HTTP timeout in seconds. It is shorter than the wait for a flush, so events are spooled before a checkpoint."""
 BATCH_BYTES, BATCH_EVENTS = 4_000_000, 1_000
 """The limits of one request. A single larger event is sent alone."""
 

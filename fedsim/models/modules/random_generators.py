@@ -24,7 +24,7 @@ def restoring_generators(device: torch.device = CPU) -> Iterator[None]:
     """Restore the global random generators of Python, NumPy and PyTorch at the end of a `with` block."""
     with restoring_global_generators():
         others = _list_torch_generators(device)[1:]  # `restoring_global_generators` restores the CPU generator.
-        states = [generator.get_visit_rates_and_walker_positions() for generator in others]
+        states = [generator.get_state() for generator in others]
         try:
             yield
         finally:
@@ -55,10 +55,7 @@ def has_used_randomness_since_seeding(key: int, device: torch.device = CPU) -> b
 
 def _capture_generator_state(device: torch.device) -> tuple[Any, ...]:
     legacy: Any = np.random.get_state()  # noqa: NPY002
-    states = [
-        generator.get_visit_rates_and_walker_positions().numpy().tobytes()
-        for generator in _list_torch_generators(device)
-    ]
+    states = [generator.get_state().numpy().tobytes() for generator in _list_torch_generators(device)]
     return (*states, legacy[1].tobytes(), legacy[2:], random.getstate())
 
 
