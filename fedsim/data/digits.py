@@ -62,7 +62,8 @@ class Digits(DatasetConfig):
             )
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the images from scikit-learn's data file and partition them. Importing scikit-learn would be slow."""
+        """Read the digit images that come with scikit-learn, and partition them among the clients."""
+        # The data file is read directly, because importing scikit-learn would be slow.
         table = _load_table(_find_bundled_file())
         x = table[:, :64].astype(np.uint8).reshape(-1, 1, 8, 8)
         y = table[:, 64].copy()

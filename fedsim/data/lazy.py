@@ -85,7 +85,7 @@ class LazyArray:
         return len(self.rows)
 
     def __getitem__(self, index: Any) -> Array:
-        """Read examples without training transforms. An example that is requested several times is read once."""
+        """Read the indexed examples from disk, without training augmentation. A repeated index is read only once."""
         rows = np.asarray(self.rows[index])
         distinct, inverse = np.unique(rows, return_inverse=True)
         repeats = len(distinct) < rows.size
@@ -168,9 +168,16 @@ class LazyData(Partitioned):
     def batches(self, clients: Ints, positions: Ints, sizes: Ints, round: int, first: int) -> Examples:
         """Read the training batches of several clients and local steps from disk, with new random augmentation.
 
-        `positions` (clients, steps, batch) holds indices into each client's own examples. `sizes` (clients, steps)
-        holds the number of examples that each batch really uses. `round` and `first`, the number of the first local
-        step, seed the augmentation. The returned arrays have the shape (clients, steps * batch, ...).
+        Parameters
+        ----------
+        positions : indices into each client's own examples, with shape (clients, steps, batch).
+        sizes : the number of examples in each batch, not counting padding, with shape (clients, steps).
+        round : the round number, which is part of the augmentation's seed.
+        first : the number of the first local step. The step number is also part of the seed.
+
+        Returns
+        -------
+        The features and targets, with shape (clients, steps * batch, ...).
         """
         features, (count, steps, width) = self.features, positions.shape
         index = self.find_example_indices(clients, positions.reshape(count, -1))

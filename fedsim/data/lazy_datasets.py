@@ -71,7 +71,7 @@ class LazyDatasetReader:
 
     Attributes
     ----------
-    source : the prefix of error messages: the scenario key and the user's reference.
+    source : the text with which error messages start. It names the scenario key and the user's dataset plugin.
     starts : the row number at which each dataset starts. The last entry is the total number of rows.
     targets : each dataset's labels, collected before training. An example that is read later must have the same label.
     code : the source files of the plugin that built the datasets, which may also define their transforms.
@@ -155,13 +155,17 @@ class LazyDatasetReader:
 def prepare_datasets_for_lazy_loading(
     datasets: Any, columns: ColumnNames, client_column: str | None, source: str
 ) -> tuple[DatasetArrays, LazyDatasetReader]:
-    """Prepare a user's datasets for lazy loading: return their targets and row numbers, and a reader of the rows.
+    """Prepare a user's datasets so that their features are read on demand instead of loaded into memory.
 
     Parameters
     ----------
     datasets : a dataset, (train, test), {train: ..., test: ...}, or a list of these with one entry per client.
-    client_column : the column or attribute that holds the client IDs, if the partition is natural.
-    source : the prefix of error messages.
+    client_column : the column or attribute that holds the client IDs, if the data's own client IDs are used.
+    source : the text with which error messages start.
+
+    Returns
+    -------
+    Arrays with each example's target and row number, and an object that reads the features of a given row.
 
     Raises
     ------

@@ -123,9 +123,9 @@ class Npz(DatasetConfig):
     def find_scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the features look like unscaled pixels from 0 to 255.
 
-        uint8 features are skipped, because another check covers them. If `tokens` is true, the model takes token ids,
-        so int64 features are skipped too.
+        Pass `tokens=True` if the model takes token ids, so that int64 features are not mistaken for pixels.
         """
+        # uint8 features are skipped here, because `_check_headers` reports them.
         if self.divide_by is not None or self.normalise is not None or any(self._check_headers(folder)):
             return
         path = resolve_path(self.path, folder)

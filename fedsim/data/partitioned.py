@@ -77,7 +77,7 @@ class Partitioned:
 
     @property
     def input_dtype(self) -> npt.DTypeLike:
-        """The dtype of the features that `rows` returns: int64 for tokens, and float32 otherwise."""
+        """The dtype of the features in a training batch: int64 for tokens, and float32 otherwise."""
         return np.int64 if self.x.dtype == np.int64 else np.float32
 
     @property
@@ -111,7 +111,7 @@ class Partitioned:
         return index
 
     def select_examples(self, index: Ints) -> Examples:
-        """Return copies of the examples at the given indices into `x` and `y`, scaled and normalized."""
+        """Return copies of the examples at the given indices of the whole dataset, with normalized features."""
         x = _cast_and_scale_features(self.x[index], self.divisor)
         return Examples(standardize_features(x, self.mean, self.std), self.y[index])
 
@@ -147,8 +147,11 @@ def build_partitioned_dataset(
 ) -> Partitioned:
     """Build a read-only federated dataset from examples and their assignment to clients.
 
-    `train` holds the indices of the training examples (default: all). `owners` holds the client index of each training
-    example. If `test` is None, the examples that no client gets form the test set.
+    Parameters
+    ----------
+    owners : the client index of each training example.
+    train : the indices of the training examples (default: all).
+    test : the test features and targets. By default, the examples that no client gets form the test set.
     """
     order, offsets = group_examples_by_client(owners, clients)
     if train is not None:
@@ -179,8 +182,10 @@ def partition_examples(
 ) -> Partitioned:
     """Divide the training examples among the clients with a partition, such as IID or Dirichlet.
 
-    `train` holds the indices of the training examples (default: all). If `test` is None, the other examples form the
-    test set.
+    Parameters
+    ----------
+    train : the indices of the training examples (default: all).
+    test : the test features and targets. By default, the examples that are not in `train` form the test set.
     """
     rows = np.arange(len(y)) if train is None else train
     labels: Any = y if train is None else y[train]
@@ -243,15 +248,18 @@ def hold_out_client_test_sets(data: Partitioned, fraction: float | None, seed: i
 def split_client_test_sets(
     data: Partitioned, is_train: npt.NDArray[np.bool_], held_out: npt.NDArray[np.bool_] | None = None
 ) -> Partitioned:
-    """Split each client's examples into a training set and a local test set, given as boolean masks.
+    """Split each client's examples into a training set and a local test set.
 
-    `is_train` marks the training examples, and `held_out` the test examples (default: all others). Each mask has one
-    entry per example. The entries are sorted by client, like the example indices in `data.order`.
+    Parameters
+    ----------
+    is_train : a boolean mask of the training examples. It lists client 0's examples first, then client 1's, and so on.
+    held_out : a mask of the test examples, in the same order. By default, these are all the remaining examples.
     """
     owners = np.repeat(np.arange(data.num_clients), data.num_examples)
 
     def build_index(chosen: npt.NDArray[np.bool_]) -> tuple[Ints, Ints]:
         counts = np.bincount(owners[chosen], minlength=data.num_clients)
+        # The masks are in the same order as the example indices in `data.order`.
         arrays = data.order[chosen], np.concatenate([[0], np.cumsum(counts)])
         for array in arrays:
             array.setflags(write=False)

@@ -174,7 +174,7 @@ def _partition_lazy_data(
 
 
 def _seed_custom_data_augmentation(data: ClientData, plugin_ref: PluginRef, seed: int) -> ClientData:
-    """Wrap custom client data so that random augmentation in its `rows()` is seeded. Built-in data is unchanged."""
+    """Wrap a custom dataset so that its random augmentation is seeded. Return a built-in dataset unchanged."""
     if isinstance(data, Partitioned | QuadraticData):
         return data
     seeded = SeededClientData(data, seed)
@@ -184,10 +184,10 @@ def _seed_custom_data_augmentation(data: ClientData, plugin_ref: PluginRef, seed
 
 
 def _pop_client_test_mask(config: CustomData, source: str, arrays: dict[str, Any]) -> Any | None:
-    """Remove the boolean array `test` from a custom dataset's arrays and return it. Return None if it is absent.
+    """Remove and return the mask that marks which examples of a custom dataset form the clients' local test sets.
 
-    This mask marks the examples that belong to the clients' local test sets. If `arrays` has no global test set, a copy
-    of the marked examples is added as the global test set.
+    The mask is `arrays["test"]`. Return None if there is no mask. If the dataset has no global test set, a copy of the
+    marked examples is added to `arrays` as the global test set.
     """
     test_mask = arrays.pop("test", None)
     if test_mask is None:
@@ -281,17 +281,17 @@ def _partition_examples(config: CustomData, source: str, examples: DatasetArrays
 
 @dataclass(frozen=True, kw_only=True)
 class _CustomDataWithKwargs(CustomData):
-    """The config class of a custom dataset whose function takes `**kwargs`.
+    """The config class of a custom dataset whose function takes `**kwargs`."""
 
-    The option `data.lazy` (read examples on demand) is left out of the saved scenario. Otherwise a resumed run would
-    pass `lazy` to the user's function as a keyword argument.
-    """
-
+    # `lazy` is left out of the saved scenario. Otherwise a resumed run would pass it to the user's function.
     lazy: bool = field(default=False, metadata={"internal": True})
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
-    """Build the dataclass that holds the `data` options of a custom dataset: a function, a class or examples."""
+    """Build the dataclass that holds a custom dataset's options, which are set in the scenario's `data` section.
+
+    The custom dataset may be a function, a class, or an object that holds the examples.
+    """
     target = plugin_ref.target
     is_data = is_dataset(target) or isinstance(target, Mapping | list | tuple) or not callable(target)
     if not is_data:
@@ -351,11 +351,11 @@ def _match_load_method_arguments(
 ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
     """Return the positional and keyword arguments with which to call a custom dataset's `load` method.
 
-    First, try to pass by keyword each entry of `arguments` that the method declares as a parameter. If that does not
-    fit its signature, pass the seed and the scenario's folder by position. Return None if neither call fits.
+    Return None if the method's signature is not supported.
     """
     signature = inspect.signature(load)
     by_name = {name: value for name, value in arguments.items() if name in signature.parameters}
+    # First try the declared parameters as keywords. Then try the seed and the scenario's folder by position.
     for values, keywords in (((), by_name), ((arguments["seed"], arguments["folder"]), {})):
         with suppress(TypeError):
             signature.bind(*self_argument, *values, **keywords)
@@ -385,10 +385,10 @@ def contains_examples(value: Any) -> bool:
 
 
 def get_partitioning_keys(value: Any) -> tuple[str, ...]:
-    """Return the keys under `data` to keep when examples passed from Python replace a scenario's dataset.
+    """Return the names of the `data` options that still apply when a user replaces a scenario's dataset from Python.
 
-    The kept keys control the partition and the test split. No key is kept if the examples have client IDs, because they
-    are already partitioned.
+    These options control the partition and the test split. If the new examples have client IDs, they are already
+    partitioned, and the result is empty.
     """
     return (
         ()

@@ -83,7 +83,7 @@ class QuadraticData:
         return Examples(self.centers.astype(np.float32)[client_grid], np.zeros(positions.shape, np.int64))
 
     def label_counts(self, clients: Ints | None = None) -> Ints:
-        """Return an empty array of shape (clients, 0), because a quadratic problem has no labels."""
+        """Return each client's label counts. A quadratic problem has no labels, so the shape is (clients, 0)."""
         return np.zeros((self.num_clients if clients is None else len(clients), 0), np.int64)
 
 

@@ -31,9 +31,10 @@ _NUM_CHECKED_CLIENTS = 16
 
 
 class SeededClientData:
-    """Wraps custom client data so that random augmentation in its `rows()` is reproducible.
+    """A wrapper that makes the random data augmentation of a custom federated dataset reproducible.
 
-    All other attributes are those of the wrapped object.
+    It seeds the global random generators whenever it calls the dataset's method `rows()`, which reads examples. Other
+    attributes are forwarded to the wrapped dataset.
     """
 
     def __init__(self, data: ClientData, seed: int, part: str = "train") -> None:
@@ -66,11 +67,18 @@ class SeededClientData:
         return Examples(x, y)
 
     def batches(self, clients: Integers, positions: Integers, sizes: Integers, round: int, first: int) -> Examples:
-        """Return the training batches of several clients and local steps, with separately seeded random augmentation.
+        """Return the training batches of several clients and local steps. Each batch's augmentation has its own seed.
 
-        `positions` (clients, steps, batch) holds indices into each client's own examples. `sizes` (clients, steps)
-        holds the number of examples that each batch really uses. `round` and `first`, the number of the first local
-        step, seed the augmentation. The returned arrays have the shape (clients, steps * batch, ...).
+        Parameters
+        ----------
+        positions : indices into each client's own examples, with shape (clients, steps, batch).
+        sizes : the number of examples in each batch, not counting padding, with shape (clients, steps).
+        round : the round number, which is part of each seed.
+        first : the number of the first local step. The step number is also part of each seed.
+
+        Returns
+        -------
+        The features and targets, with shape (clients, steps * batch, ...).
         """
         examples, used_randomness = self._read_examples_and_detect_randomness(
             clients, positions.reshape(len(clients), -1)
@@ -90,7 +98,7 @@ class SeededClientData:
         return _as_examples(self._data.rows(clients, positions), "rows()")
 
     def _read_examples_and_detect_randomness(self, clients: Integers, positions: Integers) -> tuple[Examples, bool]:
-        """Call the user's `rows()` once. Return the examples, and whether the call used a global random generator."""
+        """Read examples from a custom dataset. Return them, and whether reading used a global random generator."""
         with seeding_global_generators(self._key, 0):
             before = get_random_generator_states()
             examples = self._read_examples_from_user_data(clients, positions)

@@ -97,7 +97,10 @@ class Synthetic(DatasetConfig):
     """The number of test examples. They are drawn evenly from the distributions of as many clients as possible."""
 
     def load(self, seed: int, folder: str = ".") -> SyntheticData | Partitioned:
-        """Return the synthetic data: in memory if it is small, and otherwise generated on demand with equal values."""
+        """Return the synthetic dataset. A small one is held in memory, and a large one is generated on demand.
+
+        The examples are the same in both cases.
+        """
         counts = _draw_client_sizes(self, seed)
         data = SyntheticData(self, seed, counts, _generate_test_set(self, seed))
         counts.setflags(write=False)
@@ -239,9 +242,9 @@ def _draw_client_means_and_classifiers(config: Synthetic, seed: int, clients: In
     """Draw each synthetic client's feature mean, and the linear classifier that generates its labels.
 
     The means have the shape (clients, dimension). The classifiers have the shape (clients, dimension + 1, classes),
-    with the bias in the last row. Their weights are stored as whole numbers; multiply them by `_MODEL_UNIT` to get the
-    real values.
+    with the bias in the last row. The classifiers' weights are returned as fixed-point numbers.
     """
+    # The weights are rounded to whole numbers. Multiply them by `_MODEL_UNIT` to get the real values.
     size = (config.dimension + 1) * config.classes
     if config.iid:
         models = np.rint(
@@ -282,10 +285,15 @@ def _generate_example_block_in_place(
 
 
 def _draw_standard_normals(key: int, at: Any, size: int) -> Floats:
-    """Return `size` standard normal random numbers for each index in `at`, such as each client index.
+    """Draw standard normal random numbers for each of the given indices, such as client indices.
 
-    The numbers depend only on the seed `key` and the index, so they can be generated again in any order. `at` is an
-    array of indices, or a tuple of such arrays that broadcast together.
+    The numbers depend only on the seed and the index, so they can be generated again in any order.
+
+    Parameters
+    ----------
+    key : the seed.
+    at : an array of indices, or a tuple of such arrays that broadcast together.
+    size : how many numbers to draw for each index.
     """
     coordinates = [np.asarray(c)[..., None] for c in (at if isinstance(at, tuple) else (at,))]
     words = draw_random_bits(key, *coordinates, np.arange(-(-size // 4)))

@@ -122,9 +122,9 @@ class Table(DatasetConfig):
 
     @property
     def text_columns(self) -> dict[str, str]:
-        """The table columns to tokenize for a language model, as a dict from scenario key to column name.
+        """The names of the table columns to tokenize for a language model.
 
-        The keys are either `text`, or `prompt` and `response`.
+        The result is either `{"text": column}` or `{"prompt": column, "response": column}`.
         """
         named = {"text": self.text, "prompt": self.prompt, "response": self.response}
         return {key: name for key, name in named.items() if name is not None}
@@ -202,10 +202,13 @@ class Table(DatasetConfig):
             )
 
     def find_warnings_in(self, folder: str, seed: int, answers: str | None = None) -> Iterator[tuple[str, str]]:
-        """Yield (scenario key, warning) pairs for dropped columns and rows, and for likely mistakes in the table.
+        """Yield (scenario key, warning) pairs for a table's dropped columns and rows, and for likely mistakes in it.
 
-        Relative paths start at `folder`. `seed` determines the test split. `answers` is the kind of model output that
-        the scenario's loss expects, such as `classes`, or None if the scenario names no loss.
+        Parameters
+        ----------
+        folder : the folder where relative paths start.
+        seed : the seed of the split into training and test rows.
+        answers : the kind of model output that the loss expects, such as `classes`. None if the scenario names no loss.
         """
         with suppress(ScenarioError):  # Validation or the run reports it.
             table = self._parse_table(folder)
@@ -342,7 +345,10 @@ class Table(DatasetConfig):
 
 
 class _CallableColumnNames(tuple[str, ...]):
-    """A tuple of column names that can also be called, because `Table.columns` was a method in release 0.2."""
+    """A tuple of column names that can also be called like a function, for backward compatibility.
+
+    `Table.columns` is an attribute, but code written for fedsim 0.2 calls it as a method.
+    """
 
     table: Table
 
@@ -365,7 +371,7 @@ def _is_regression(label: LabelColumn, answers: str | None) -> bool:
 
 
 def _convert_read_error(error: ReadError, main: Path) -> ColumnError:
-    """Convert a table's ReadError to a ColumnError that names the scenario option with which to fix it."""
+    """Convert an error from reading a table file into an error that names the scenario option to change."""
     key = error.option or ("path" if error.path == main else "test_path")
     location = f"line {error.line} of {error.path}:" if error.line else str(error.path)
     advice = f"; or set `data.{key}`" if key == "encoding" else ""

@@ -25,8 +25,6 @@ def find_entry_points(group: str) -> dict[str, metadata.EntryPoint]:
 
 @lru_cache(maxsize=64)
 def _read_entry_points(group: str, folders: tuple[tuple[str, int], ...]) -> metadata.EntryPoints:
-    """Read the Python entry points that installed packages register in `group`. The result is cached.
-
-    `folders` describes `sys.path`. It is only part of the cache key, so that a change there causes a new read.
-    """
+    """Read the Python entry points that installed packages register in `group`. The result is cached."""
+    # `folders` describes `sys.path`. It is only part of the cache key, so that a change there causes a new read.
     return metadata.entry_points(group=group)

@@ -61,10 +61,14 @@ def format_error(error: BaseException) -> str:
 
 @contextmanager
 def running_user_code(label: str, *key: int) -> Iterator[None]:
-    """Turn any exception of user code inside this block into a PluginError whose message starts with `label`.
+    """Run user code in a `with` block, and convert any exception that it raises to a PluginError.
 
-    fedsim's own errors are raised unchanged. Inside the block, creating a random generator without a seed is an error.
-    If `key` is given, it seeds the global random generators of Python, NumPy and PyTorch.
+    fedsim's own errors are not converted. To keep runs reproducible, the block rejects unseeded random generators.
+
+    Parameters
+    ----------
+    label : the start of the error message.
+    key : optional integers that seed the global random generators of Python, NumPy and PyTorch inside the block.
     """
     try:
         with rejecting_unseeded_generators(), seeding_global_generators(*key) if key else nullcontext():

@@ -137,8 +137,10 @@ class ExtensionPoint:
     def resolve_config_class(self, name: Any, folder: str, keys: Sequence[str] = (), hashing: Hashing = "all") -> type:
         """Load a plugin from a reference such as `./file.py:Name` or from a Python object, and return its config class.
 
-        `keys` are the option names that the scenario sets next to the plugin. If the plugin is a dataset object,
-        `hashing` says how many of its examples are hashed to identify the data.
+        Parameters
+        ----------
+        keys : the names of the options that the scenario sets for the plugin.
+        hashing : for a dataset object, which examples count toward the scenario hash: "all", "sample" or "none".
 
         Raises
         ------
@@ -203,7 +205,7 @@ def check_plugin_subclass(
 ) -> type[Any]:
     """Check that a plugin class is a concrete frozen dataclass derived from one of `bases`, and return the class.
 
-    `needs` is the error text for a class that lacks required methods, such as "a rule must define start, ask and step".
+    If the class lacks a required method, the error message ends with the hint given in the argument `needs`.
     """
     cls = plugin_ref.target
     if not isinstance(cls, type) or not issubclass(cls, bases):
@@ -304,10 +306,8 @@ def build_plugin_config(
 
 
 def _has_config_attribute(base: type, name: str) -> bool:
-    """Return whether a name is already taken by a method or attribute of `base` or `PluginConfig`.
-
-    A plugin's options become fields of a subclass of these classes, so an option with such a name would clash.
-    """
+    """Return whether the name of a plugin's option clashes with an attribute that its config class inherits."""
+    # A plugin's options become fields of a subclass of `base` and `PluginConfig`.
     return any(name in vars(cls) or name in inspect.get_annotations(cls) for cls in (*base.__mro__, PluginConfig))
 
 
@@ -327,12 +327,16 @@ def read_plugin_options(
 ) -> tuple[tuple[PluginOption, ...], frozenset[str]]:
     """Return the parameters of a plugin class or function that a scenario can set as options.
 
-    The options are the fields of a dataclass, or else the parameters of the signature. `without` lists the parameters
-    that fedsim supplies itself. The second return value says which of these the plugin accepts.
+    The options are the fields of a dataclass, or else the parameters of the signature. The argument `without` names the
+    parameters that fedsim supplies itself, which are therefore not options.
 
-    - A parameter without an annotation, or with a type that YAML cannot express, accepts any plain value.
-    - `**kwargs` accepts any key.
-    - A parameter whose default is not a plain value is not an option, and keeps its default.
+    - A parameter without an annotation, or with a type that YAML cannot express, accepts any YAML value.
+    - A plugin with `**kwargs` accepts options of any name.
+    - A parameter whose default cannot be written in YAML is not an option, and keeps its default.
+
+    Returns
+    -------
+    The options, and those names in `without` that the plugin has as parameters.
     """
     target = plugin_ref.target if target is None else target
     try:
@@ -383,10 +387,7 @@ def _resolve_type_hints(target: Any) -> dict[str, Any]:
 
 
 def _resolve_type_hints_one_by_one(owner: Any) -> dict[str, Any]:
-    """Evaluate the type annotations of a plugin class or function one at a time, using `Any` for those that fail.
-
-    For a class, `Any` also replaces the failed entry in `__annotations__`, so that later lookups do not fail again.
-    """
+    """Evaluate the type annotations of a plugin class or function one at a time, using `Any` for those that fail."""
     hints: dict[str, Any] = {}
     for definer in reversed(owner.__mro__) if isinstance(owner, type) else (inspect.unwrap(owner),):
         if isinstance(definer, type):
@@ -401,6 +402,7 @@ def _resolve_type_hints_one_by_one(owner: Any) -> dict[str, Any]:
                 alone = type(name, (), {"__annotations__": {name: hint}})
                 hints |= get_type_hints(alone, namespace, dict(vars(definer)), include_extras=True)
             except UNREADABLE:
+                # For a class, this also changes `__annotations__`, so that later lookups do not fail again.
                 hints[name] = annotations[name] = Any
     return hints
 
@@ -441,9 +443,10 @@ def _convert_paths_to_strings(value: Any) -> Any:
 
 
 def _adapt_type_to_yaml(annotation: Any) -> Any:
-    """Return the type against which a plugin's option is validated, given its parameter's annotation.
+    """Convert the annotation of a plugin's parameter to the type against which its value in the scenario is checked.
 
-    `Path` becomes the type of an input file, and a type that YAML cannot express becomes Any.
+    A parameter annotated with `Path` is treated as an input file. If YAML cannot express the annotated type, the result
+    is `Any`.
     """
     annotation = {list: list[Any], tuple: tuple[Any, ...], dict: Mapping[str, Any]}.get(annotation, annotation)
     return _mark_path_types_as_input_files(annotation) if _is_supported_option_type(annotation) else Any

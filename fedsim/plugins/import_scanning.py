@@ -46,9 +46,9 @@ def _list_imported_names(node: ast.AST, package: str) -> Iterator[str]:
 
 
 def _resolve_relative_import(name: str, package: str) -> str:
-    """Resolve a relative import, such as `..layers` in the package `pkg.sub`, to a name such as `.pkg.layers`.
+    """Convert a relative import in a plugin to a dotted path that starts at the plugin's top folder.
 
-    The leading dot of the result marks a name that starts at the top of the plugin's folder.
+    For example, `..layers` in the package `pkg.sub` becomes `.pkg.layers`. The leading dot stands for the top folder.
     """
     rest = name.lstrip(".")
     parts = package.split(".") if package else []
@@ -73,8 +73,8 @@ def _find_dynamic_import(call: ast.Call) -> str:
 def _find_constant_string_prefix(parts: Sequence[ast.expr]) -> tuple[str, bool]:
     """Find the constant start of the module name in a plugin's call of `import_module`, without running any code.
 
-    Return that prefix, and whether the prefix is the whole name. `__name__` is treated as an empty string, so `__name__
-    + ".small"` gives the relative name `.small`.
+    Return that prefix, and whether the prefix is the whole name. For example, `"models." + name` gives
+    `("models.", False)`.
     """
     prefix = ""
     for part in parts:
@@ -82,6 +82,7 @@ def _find_constant_string_prefix(parts: Sequence[ast.expr]) -> tuple[str, bool]:
             case ast.Constant(value=str(text)):
                 more, is_complete = text, True
             case ast.Name(id="__name__" | "__package__" | "__path__"):
+                # These count as empty, so that `__name__ + ".small"` gives the relative name `.small`.
                 more, is_complete = "", True
             case ast.Attribute(
                 value=ast.Name() | ast.Attribute() as module, attr="__name__" | "__package__" | "__path__"

@@ -37,7 +37,7 @@ class ModuleSource:
     ----------
     path, text : the file and its contents.
     package : if the module is a package, its folder (empty if it has none). None if the module is not a package.
-    script_package : the package that is also searched when this module runs a plain `import name`; or empty.
+    script_package : a package in which this module's absolute imports are also looked up. Empty if there is none.
     """
 
     path: str
@@ -140,7 +140,10 @@ class _TransferredPackageFinder:
         return [(f"{prefix}{name}", source.package is not None) for name, source in sorted(inside.items())]
 
     def find_spec(self, name: str, target: object = None) -> None:
-        """Return None, so that Python leaves the import of received plugin modules to `_UserModuleFinder`."""
+        """Return None, which tells Python to try the next import finder. This finder only lists a plugin's modules.
+
+        The modules are imported by another finder, `_UserModuleFinder`.
+        """
 
 
 def _make_plugin_import_function(root: str, beside: str) -> Any:
@@ -200,7 +203,8 @@ class ModuleFolder:
     ----------
     path : the folder.
     prefix : a private package name that is put before each module's name to avoid clashes. Empty for ordinary imports.
-    script_package : the subpackage that is also searched for a plain `import name`, as a script's folder is; or empty.
+    script_package : a subpackage in which absolute imports, such as `import utils`, are also looked up. It plays the
+        role that a script's own folder plays in Python. Empty if there is none.
     """
 
     def __init__(self, path: str, prefix: str = "", beside: str = "") -> None:
@@ -208,7 +212,10 @@ class ModuleFolder:
         self.loaded: dict[str, ModuleSource] = {}
 
     def get_full_module_name(self, dotted: str) -> str:
-        """Return the key in `sys.modules` of a user's module, which is its name with the plugin folder's prefix."""
+        """Return the name under which a user's module is registered in `sys.modules`.
+
+        The name may start with a prefix that keeps modules from different plugin folders apart.
+        """
         return f"{self.prefix}.{dotted}" if self.prefix else dotted
 
     def has_module(self, top_name: str) -> bool:
@@ -403,14 +410,11 @@ def get_module_folder(path: str, beside: str = "") -> ModuleFolder:
 
 
 def get_module_folder_for_file(file: str) -> tuple[ModuleFolder, str]:
-    """Return the importer (`ModuleFolder`) for a user's plugin file, and the file's dotted module name.
-
-    A file inside a package can import a neighboring file in two styles: as a module (`from . import utils`), or as a
-    script (`import utils`). A file in script style gets its own importer, because `utils` can mean a different file in
-    each folder.
-    """
+    """Return the object that imports a user's plugin file, and the file's dotted module name."""
     where, dotted = find_import_root(file)
     beside = os.path.relpath(os.path.dirname(file), where).replace(os.sep, ".").strip(".")
+    # A file in a package can import its neighbor as a module does (`from . import utils`) or as a script does
+    # (`import utils`). The second style needs its own importer, because `utils` can be a different file in each folder.
     as_script = beside and ModuleFolder(where, beside=beside).needs_script_style_imports(dotted)
     return get_module_folder(where, beside if as_script else ""), dotted
 

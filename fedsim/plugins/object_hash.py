@@ -19,8 +19,8 @@ PROTOCOL = 5
 def hash_object_contents(target: Any) -> str:
     """Return a hash of everything an object holds: values, arrays, and the code and closures of functions.
 
-    The hash is valid only in this process, because opaque objects such as open files are hashed by their `id()`. The
-    hash is empty if the object cannot be inspected.
+    Do not compare hashes from different processes: objects that cannot be pickled, such as open files, are hashed by
+    their memory address. Return an empty string if hashing fails.
     """
     writer = _HashingWriter()
     try:
@@ -58,11 +58,7 @@ class _ContentHashingPickler(pickle.Pickler):
     """
 
     def reducer_override(self, value: Any) -> Any:
-        """Tell pickle how to serialize an object for hashing, even if it is a local function or an open file.
-
-        The object's attributes go into the `state` item of the returned reduce tuple, where pickle can handle reference
-        cycles.
-        """
+        """Tell pickle how to serialize an object for hashing, even if it is a local function or an open file."""
         if isinstance(value, ModuleType):
             return str, (value.__name__,)
         if isinstance(value, FunctionType | type):
@@ -71,6 +67,7 @@ class _ContentHashingPickler(pickle.Pickler):
             contents = (
                 dict(_list_function_dependencies(value)) if isinstance(value, FunctionType) else dict(vars(value))
             )
+            # The contents go into the third item (the state), because pickle can handle reference cycles there.
             return str, (f"{value.__qualname__} {id(value)}",), contents
         try:
             return value.__reduce_ex__(PROTOCOL)

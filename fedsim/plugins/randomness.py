@@ -151,10 +151,7 @@ def _make_entropy_source_reject_unseeded(get_entropy: Any, what: str) -> Any:
 
 
 def _is_unseeded_user_code(frame: FrameType) -> bool:
-    """Return whether the stack frame that is creating a random generator is user code that passed no seed.
-
-    `numpy.random.Philox(key=...)` counts as seeded: it reads entropy from the system, but its key fixes its output.
-    """
+    """Return whether the stack frame that is creating a random generator is user code that passed no seed."""
     if frame.f_back and frame.f_code is random.Random.__init__.__code__:
         frame = frame.f_back
     file = frame.f_code.co_filename
@@ -162,6 +159,7 @@ def _is_unseeded_user_code(frame: FrameType) -> bool:
         return False
     call: Any = inspect.getframeinfo(frame).positions
     text = ast.get_source_segment("".join(linecache.getlines(file)), call) or ""
+    # `numpy.random.Philox(key=...)` counts as seeded: it reads entropy from the system, but its key fixes its output.
     return not re.search(r"\bkey\b", text)
 
 

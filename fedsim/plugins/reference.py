@@ -128,9 +128,9 @@ class PluginRef:
             raise PluginError(f"{self.text}: {why}; pass its class instead") from error
 
     def with_option_keys(self, keys: tuple[str, ...], folder: str) -> PluginRef:
-        """Return a copy of this loaded plugin that records the names of the options that the scenario sets for it.
+        """Return a copy of this loaded plugin that also records which of its options the scenario sets.
 
-        The copy also records the folder against which relative paths in these options are resolved.
+        `keys` holds the names of these options. If an option is a relative path, the path starts at `folder`.
         """
         return replace(self, option_keys=keys, folder=os.path.abspath(folder))
 
@@ -381,11 +381,14 @@ def _map_packages_to_distributions(_: tuple[str, ...]) -> Mapping[str, list[str]
 
 
 def build_plugin_ref_from_object(target: Any, text: str | None = None, hashing: Hashing = "all") -> PluginRef:
-    """Return the `PluginRef` of a class, function or object that the user passed from Python as a plugin.
+    """Describe a class, function or object that the user passed from Python as a loaded plugin (`PluginRef`).
 
-    The plugin is identified by its source file if it has one, and is otherwise kept as an in-memory object. `text` is
-    the string that names the plugin in the scenario, if it has one already. If the plugin is a dataset object,
-    `hashing` says how many of its examples are hashed to identify the data.
+    The plugin is identified by its source file if it has one, and is otherwise kept as an in-memory object.
+
+    Parameters
+    ----------
+    text : the plugin's name in the scenario, if it already has one.
+    hashing : for a dataset object, which examples count toward the scenario hash: "all", "sample" or "none".
     """
     name = getattr(target, "__qualname__", type(target).__qualname__)
     module = sys.modules.get(getattr(target, "__module__", None) or "")
@@ -425,9 +428,9 @@ def build_plugin_ref_from_object(target: Any, text: str | None = None, hashing: 
 
 
 def _build_dataset_hash_reference(target: Any, hashing: Hashing) -> str:
-    """Return a plugin reference string that identifies an in-memory dataset by the hash of its examples.
+    """Return the name that stands for an in-memory dataset in a scenario. The name contains a hash of its examples.
 
-    Return an empty string if the object is not a dataset, or if `hashing` is "none".
+    Return an empty string if the object is not a dataset, or if hashing is turned off.
     """
     if hashing == "none":
         return ""

@@ -57,8 +57,8 @@ def _compile_source(text: bytes) -> CodeType | None:
 def _read_cached_bytecode(module: ModuleType, written: int, size: int) -> CodeType | None:
     """Return the bytecode that a module had before its file was edited, by reading it from `__pycache__`.
 
-    Return None if the source file's modification time and size are unchanged. Also return None if Python may not have
-    written a cache file for the module.
+    Return None if the file has not been edited, judging by its modification time and size. Also return None if the
+    cached bytecode cannot be trusted, for example because bytecode caching is turned off.
     """
     spec = module.__spec__
     # Other loaders, such as pytest's, rewrite the code that they compile.

@@ -18,9 +18,10 @@ from fedsim.plugins.reference import PluginRef
 
 
 def find_optional_train_arguments(train: Callable[..., object], *, unbound: bool = False) -> list[str]:
-    """Return which optional parameters, `shared` and `client`, a custom local training method declares.
+    """Return the names of the optional arguments that a user's own local training function accepts.
 
-    fedsim passes only the declared ones when it calls `train`. Set `unbound` if the signature still includes `self`.
+    fedsim offers two optional arguments, named `shared` and `client`, and passes each only if the function declares it.
+    Pass `unbound=True` if the function is a method whose signature still includes `self`.
     """
     # The required arguments are passed by position, so they may have any name.
     names = [*inspect.signature(train).parameters]

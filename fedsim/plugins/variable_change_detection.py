@@ -38,7 +38,7 @@ def hash_variables(values: Mapping[str, Any], known: Collection[int] = ()) -> di
     """Hash each variable in `values`, so that a later call can detect whether user code has changed it.
 
     An array is hashed with all its contents. For an opaque object, such as an open file, only the type is hashed.
-    `known` holds the `id()` of each object whose contents are ignored, such as a model's parameters.
+    To ignore changes inside an object, such as a model's parameter, list the object's `id()` in the argument `known`.
 
     >>> one, other = hash_variables({"a": [1, 2], "b": None}), hash_variables({"a": [1, 3], "b": None})
     >>> one["a"] == other["a"], one["b"] == other["b"]
@@ -161,10 +161,8 @@ class _VariableHashingPickler(pickle.Pickler):
         self._checksums: dict[int, tuple[Any, int]] = {}
 
     def reducer_override(self, value: Any) -> Any:
-        """Replace an object by a short summary, such as a tensor's checksum, while a plugin's variables are hashed.
-
-        pickle does not call this hook for numbers, strings and built-in containers, so these are hashed quickly.
-        """
+        """Replace an object by a short summary, such as a tensor's checksum, while a plugin's variables are hashed."""
+        # pickle does not call this method for numbers, strings and built-in containers, so those are hashed quickly.
         if value is tuple or type(value) in dispatch_table:  # the results below are built with `tuple`
             return NotImplemented
         if id(value) in self._ignored_ids:

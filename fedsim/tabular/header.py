@@ -43,9 +43,9 @@ class TableHeader:
 
     @property
     def score(self) -> tuple[bool, bool, float]:
-        """A sort key for how likely this row is the table's real header.
+        """A score for how likely this row is to be the table's real header.
 
-        The file is read with the delimiter or Excel sheet whose header has the highest score.
+        fedsim tries each possible delimiter or Excel sheet, and uses the one whose header has the highest score.
         """
         return self.is_match, len(self.names) > 1, self.regularity
 

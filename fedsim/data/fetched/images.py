@@ -32,5 +32,5 @@ class DownloadedImages(DownloadedDataset, IdxDataset):
     error_key: ClassVar[str] = "dataset"
 
     def find_folder(self, folder: str) -> Path:
-        """Return the dataset's folder in the download cache. The scenario's `folder` is ignored."""
+        """Return the dataset's folder in the download cache. The argument `folder` is not used."""
         return self._require_download().folder

@@ -45,9 +45,10 @@ class ImageReader:
     uses_global_generators: ClassVar[bool] = False
 
     def batch_reading_context(self) -> AbstractContextManager[None]:
-        """Return a context manager for reading one batch of images, which does nothing.
+        """Return a context manager that does nothing, because reading a batch of images needs no setup or cleanup.
 
-        The global random generators need not be saved, because each image is augmented with its own generator.
+        Other readers use this context to save and restore the global random generators. This reader does not use those
+        generators: it augments each image with a separate one.
         """
         return nullcontext()
 

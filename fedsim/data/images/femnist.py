@@ -31,9 +31,11 @@ _MAX_CHECKED_BYTES = 1 << 24
 class Femnist(DatasetConfig):
     """FEMNIST in LEAF's format: 28 x 28 handwritten digits and letters in 62 classes, one client per writer.
 
-    Caldas et al., "LEAF: a benchmark for federated settings", 2018. The folder holds .json files with `users` and
-    `user_data`, or the folders train and test with such files, as LEAF's preprocess.sh leaves them. Without a folder
-    test, a share of each writer's images is held out.
+    `path` is a folder of JSON files with the keys `users` and `user_data`. The files may also be in the subfolders
+    `train` and `test`, where LEAF's script preprocess.sh puts them. If there is no subfolder `test`, a share of each
+    writer's images is held out for testing.
+
+    Caldas et al., "LEAF: a benchmark for federated settings", 2018.
     """
 
     dataset: Literal["femnist"] = "femnist"

@@ -27,10 +27,15 @@ def is_flower_partitioner(target: Any) -> bool:
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
-    """Build the config class of `data: {partition: {kind: ...}}` for a flwr-datasets partitioner.
+    """Build the config class with which a scenario uses a partitioner from Flower Datasets (flwr-datasets).
 
-    `num_partitions` is set to the number of clients, and the labels are passed in the column `partition_by` (default
-    `label`). Unless a seed is given, it is derived from the run's seed. Examples in no partition are left out.
+    fedsim fills in these arguments of the partitioner:
+
+    - `num_partitions` is the number of clients.
+    - `partition_by`, the name of the column in which fedsim passes the labels, defaults to "label".
+    - `seed` defaults to a value derived from the run's seed.
+
+    Examples that the partitioner gives to no client are not used.
     """
     options, count_parameters = read_plugin_options(extension_point, plugin_ref, without=("num_partitions",))
     defaults = {"partition_by": "label", "seed": None}

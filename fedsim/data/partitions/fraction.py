@@ -36,12 +36,10 @@ class Fraction(PooledDataPartition):
         return owners
 
     def apply_label_changes(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
-        """Return the labels that the clients train on, after any label swaps that simulate concept shift.
-
-        The swaps come from the nested partition, which the option `of` names.
-        """
+        """Return the labels that the clients train on, after any label swaps that simulate concept shift."""
         used = self._draw_used_examples(len(labels), seed)
         original = labels[used]
+        # Any swaps come from the nested partition `of`.
         changed = self.of.apply_label_changes(original, owners[used], clients, seed)
         if changed is original:  # No label changed, so the array need not be copied.
             return labels
@@ -51,10 +49,8 @@ class Fraction(PooledDataPartition):
 
     @property
     def needs_class_labels(self) -> bool:
-        """Whether class labels are needed to divide the sampled fraction of the data among the clients.
-
-        The nested partition, such as Dirichlet, decides this. The option `of` names that partition.
-        """
+        """Whether class labels are needed to divide the examples among the clients, as in a Dirichlet partition."""
+        # This class only samples a fraction of the examples. The nested partition `of` divides them.
         return self.of.needs_class_labels
 
     @property

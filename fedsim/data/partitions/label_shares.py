@@ -66,10 +66,13 @@ class LabelShares(PooledDataPartition):
 def assign_examples_by_label_shares(labels: Ints, shares: Vector, order: Ints) -> Ints:
     """Divide each label's examples among the clients in given proportions, and return each example's client.
 
-    `shares[i, c]` is proportional to client i's part of label c. `order` holds the example indices, sorted by label. If
-    all shares of a label have underflowed to zero, its examples are divided evenly.
+    Parameters
+    ----------
+    shares : `shares[i, c]` is proportional to the number of examples with label c that client i gets.
+    order : the example indices, sorted by label.
     """
     totals = shares.sum(axis=0)
+    # If all shares of a label have underflowed to zero, its examples are divided evenly.
     shares = np.where(totals > 0, shares, 1.0)
     cumulative = np.cumsum(shares, axis=0) / shares.sum(axis=0)
     cumulative[-1] = 1.0  # Otherwise rounding could leave the last example without an owner.

@@ -24,11 +24,16 @@ from fedsim.data.partitions.config import PooledDataPartition
 class TwoTier(PooledDataPartition):
     """Label skew that correlates with client speed: fast and slow clients get different shares of each label.
 
-    Of N clients, the first round(share * N) are the fast tier, as in the `two_level` distribution of speeds and
-    probabilities. Fast or often available clients therefore have different labels than the others. The fast tier's part
-    of a label is drawn from Dirichlet(tilt * (share, 1 - share)), whose mean is `share`. Within a tier the label is
-    divided by Dirichlet(alpha). With a large `tilt`, each tier has a `dirichlet` partition and speed is independent of
-    the labels.
+    Of N clients, the first round(share * N) form the fast tier, and the others form the slow tier. The distribution
+    `two_level` groups clients in the same way when it sets their speeds or participation probabilities. Fast or often
+    available clients therefore have different labels than the others.
+
+    Each label's examples are divided in two steps:
+
+    1. Between the tiers, by a draw from Dirichlet(tilt * (share, 1 - share)). On average, the fast tier gets `share`.
+    2. Among the clients of each tier, by a draw from Dirichlet(alpha).
+
+    With a large `tilt`, each tier has an ordinary `dirichlet` partition, and speed is independent of the labels.
     """
 
     kind: Literal["two_tier"] = "two_tier"

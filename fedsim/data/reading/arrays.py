@@ -122,8 +122,10 @@ def check_array_shapes_and_dtypes(
 ) -> Iterator[tuple[str, str]]:
     """Yield (scenario key, error message) pairs for dataset arrays that are missing or have a wrong dtype or shape.
 
-    Only dtypes and shapes are used, so `arrays` may hold .npy headers instead of loaded arrays. `column` names the
-    array of client ids, if the partition needs one.
+    Parameters
+    ----------
+    arrays : the arrays by name. Their values are not read, so the headers of .npy files can be passed instead.
+    column : the name of the array of client ids, if the partition needs one.
     """
     needed = ["x", "y"] + (["x_test", "y_test"] if "x_test" in arrays or "y_test" in arrays else [])
     missing = [name for name in (*needed[:2], *([column] if column else []), *needed[2:]) if name not in arrays]

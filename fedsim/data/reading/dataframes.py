@@ -162,7 +162,7 @@ def _reject_numbers_written_as_text(
 ) -> None:
     """Raise ScenarioError if most cells of a DataFrame column are numbers stored as text, such as "1,501".
 
-    `more` holds extra regular expressions. A cell that matches one of them also counts as a number.
+    To recognize further number formats, pass their regular expressions as extra positional arguments.
     """
     texts = [(row, cell.strip()) for row, cell in enumerate(column.iloc[:_SAMPLE_ROWS]) if isinstance(cell, str)]
     rows = [row for row, cell in texts if any(pattern.fullmatch(cell) for pattern in (_FORMATTED, *more))]
@@ -187,7 +187,7 @@ def convert_decimals_to_floats(frame: pd.DataFrame) -> pd.DataFrame:
 
 
 def _find_first_text_cell(column: pd.Series[Any]) -> tuple[int, Any, float]:
-    """Find the first non-numeric cell in a DataFrame column. Return its row, its value and the non-numeric share."""
+    """Return the row and value of a column's first non-numeric cell, and the fraction of cells that are not numeric."""
     from pandas import to_numeric
 
     wrong = np.flatnonzero((to_numeric(column, errors="coerce").isna() & column.notna()).to_numpy())

@@ -201,7 +201,10 @@ def _combine_train_and_test_sets(first: Any, second: Any, columns: ColumnNames) 
 
 
 def _reorder_columns(name: str, part: DatasetArrays, first: DatasetArrays) -> DatasetArrays:
-    """Reorder the feature columns of a test set or a client's data (`part`) to match those of the dataset `first`."""
+    """Put the feature columns of one dataset (`part`) in the same order as those of a reference dataset (`first`).
+
+    This aligns a test set, or one client's data, with the first dataset that was read.
+    """
     if part.feature_names == first.feature_names or not part.feature_names or not first.feature_names:
         return part
     if set(part.feature_names) != set(first.feature_names):

@@ -26,13 +26,13 @@ MAX_EXACT_FLOAT32_INTEGER = 2**24
 
 
 def pack_dict_inputs(data: Any, columns: ColumnNames) -> tuple[Any, InputFields | None]:
-    """Pack each dict of input arrays that a custom dataset returned into a single array, with one row per example.
+    """Convert a custom dataset's dict inputs, such as {input_ids, attention_mask}, to arrays with one row per example.
 
     Sequences are padded to one length across the training set, the test set and all clients.
 
     Returns
     -------
-    The packed data, and the `InputFields` that say which columns of the array hold which input.
+    The converted data, and a description of which array columns hold which input.
     If no input is a dict, the result is the unchanged `data` and None.
 
     Raises
@@ -114,9 +114,10 @@ def is_dict_of_inputs(value: Any) -> bool:
 
 
 def _map_over_input_dicts(data: Any, columns: ColumnNames, convert: Convert) -> Any:
-    """Apply `convert(inputs, targets)` wherever a custom dataset gives its model inputs as a dict of arrays.
+    """Return a copy of a custom dataset in which a function has converted every dict of model inputs.
 
-    The training set, the test set and each client's data are searched. Return a copy with the same nesting.
+    The function is called as `convert(inputs, targets)`. It is applied to the training set, the test set and each
+    client's data. The copy has the same structure as the original.
     """
     if isinstance(data, list):
         return [_map_over_input_dicts(part, columns, convert) for part in data]
@@ -204,10 +205,8 @@ def _convert_input_to_arrays(name: str, value: Any, *, text: bool = False) -> Ar
 
 
 def _list_sequence_lengths(parts: Iterable[Array | list[Array]]) -> list[int]:
-    """Return the lengths of the sequences in a model input such as `input_ids`, to decide how to pad them.
-
-    A rectangular array contributes one length, and a list of sequences contributes the length of each.
-    """
+    """Return the lengths of the sequences in a model input such as `input_ids`, to decide how to pad them."""
+    # All rows of an array have the same length, so only its first row is measured. In a list, every row is measured.
     return [len(row) for part in parts for row in (part if isinstance(part, list) else part[:1]) if row.ndim]
 
 

@@ -131,9 +131,12 @@ def find_column(file: TableFile, name: str, key: str) -> int:
 class TableParser:
     """Parses a table file, and optionally a test file, into features, labels and client ids.
 
-    The fields hold the scenario's options for `data: {dataset: table}`. For a language model, `texts` maps each of the
-    options `text`, `prompt` and `response` to the name of a column to tokenize. With such text columns, the table needs
-    no feature columns and no label column.
+    Its attributes are the options that the scenario sets for the table. A table for a language model may have only
+    text columns, without features or labels.
+
+    Attributes
+    ----------
+    texts : the names of the columns to tokenize, under the keys `text`, or `prompt` and `response`.
     """
 
     files: Sequence[TableFile]
@@ -428,7 +431,7 @@ def _quote_cell_for_message(column: TableColumn, row: int) -> str:
 
 
 def _format_integer_client_id(text: str, number: float) -> str:
-    """Return an integer client id as text. Long ids come from the cell's text, because float64 would round them."""
+    """Return an integer client id from a table as a string, without the rounding that float64 causes in long ids."""
     if abs(number) >= 2**53:
         with suppress(InvalidOperation):
             return str(int(Decimal(text)))

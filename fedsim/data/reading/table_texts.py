@@ -29,9 +29,9 @@ class UntokenizedTextData(EncodedTable):
     max_length: int | None = None
 
     def replace_texts_with_tokens(self, x: Ints, y: Ints | None) -> EncodedTable:
-        """Return a tokenized copy of the table, whose features are the token ids `x`.
+        """Return a copy of this text dataset in which the given token ids replace the texts.
 
-        If `y` is given, it replaces the targets. Both arrays cover the training rows and the test rows.
+        `x` holds the token ids of all training and test rows. `y` optionally holds new targets for these rows.
         """
         assert self.test is not None, "a table always has a test set"
         rows, test_rows = self.x[:, 0].astype(np.int64), self.test.x[:, 0].astype(np.int64)

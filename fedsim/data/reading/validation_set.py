@@ -27,8 +27,10 @@ def replace_test_set_with_validation_set(data: ClientData, fraction: float, seed
     """Return the data with a validation set in place of its test set. No client trains on the validation set.
 
     Each client holds out a `fraction` of its examples, rounded down and chosen by the seed, and keeps at least one.
-    With overlapping text windows, it holds out its last windows, and the windows that cross the split are dropped.
     Per-client evaluation also uses the validation examples, in place of the clients' local test sets.
+
+    In a text dataset, consecutive examples can overlap. Each client then holds out its last examples, and drops the
+    training examples that overlap with them.
 
     Raises
     ------

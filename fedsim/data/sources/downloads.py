@@ -23,8 +23,8 @@ class DatasetFileDownload:
     ----------
     name : the file's name.
     mirrors : the HTTPS addresses of the folders that hold it, in the order in which they are tried.
-    checksum : `algorithm:hash`, as pooch writes it.
-    members : if the file is an archive, the path inside it of each file to keep, by its new name.
+    checksum : the expected checksum in the form `algorithm:hash`, which the download library pooch uses.
+    members : for an archive, the files to extract. It maps each output file name to a path inside the archive.
     gunzip : whether the file is stored decompressed, without `.gz`.
     """
 

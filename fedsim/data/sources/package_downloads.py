@@ -64,11 +64,12 @@ def run_package_manager(command: Sequence[str], folder: Path, sdist_sha256: str 
 def _build_sdist_arguments(requirement: str, sha256: str, scratch: Path) -> list[str]:
     """Return pip's arguments for downloading a source distribution without running its `setup.py`.
 
-    `pip download` normally runs `setup.py` through setuptools to get the package's metadata. To prevent this, a dummy
-    `setuptools` package is written into the folder `scratch`, which the caller must put on pip's PYTHONPATH. pip
-    verifies the archive's checksum first, so a tampered archive cannot select another build backend.
+    This function also writes a dummy `setuptools` package into the folder `scratch`. The caller must put that folder on
+    pip's PYTHONPATH.
     """
     name, _, version = requirement.partition("==")
+    # `pip download` normally runs `setup.py` through setuptools to get the metadata. The dummy package prevents this.
+    # pip verifies the archive's checksum first, so a tampered archive cannot select another build backend.
     (scratch / "setuptools").mkdir()
     (scratch / "setuptools" / "__init__.py").touch()
     (scratch / "setuptools" / "build_meta.py").write_text(_BACKEND.format(name=name, version=version))
