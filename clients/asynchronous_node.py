@@ -69,8 +69,8 @@ class _AsyncClientStateStore(ClientStateStore):
 class BufferedAsyncNode(Node):
     """A group of clients (a node) in buffered asynchronous training, as in FedBuff.
 
-    For each update of the global model, the server sends one task. The node trains the clients whose updates arrive at
-    that time. It takes the same arguments as `Node`.
+    Before each update of the global model, the server tells the node which clients' updates arrive. The node trains
+    these clients and returns the sums of their updates. The constructor takes the same arguments as `Node`.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -106,9 +106,9 @@ class BufferedAsyncNode(Node):
         )
 
     def begin_task(self, task: Task) -> PreparedTrainingTask:
-        """Accept the server's request for the client updates of one asynchronous step.
+        """Accept the server's instructions for one step of asynchronous training, without training any client yet.
 
-        The clients train later, in `finish_task`.
+        Call `finish_task` to train the clients.
         """
         if task.buffered is None:
             return super().begin_task(task)
@@ -158,10 +158,9 @@ class BufferedAsyncNode(Node):
                 super().train_single_client(_build_task_for_model_version(part, job, work), client)
 
     def _begin_round_in_state_stores(self, round: int) -> None:
-        """Do nothing at the start of a round, because asynchronous clients save their state per global model update.
-
-        `finish_task` makes the earlier client states permanent instead, before it trains any client.
-        """
+        """Do nothing, because asynchronous training does not make client state permanent when a round begins."""
+        # Asynchronous clients save their state per global model update. `finish_task` makes the earlier client states
+        # permanent, before it trains any client.
 
     def _get_update_arrival_round(self, task: Task) -> int:
         return self._step
@@ -246,21 +245,19 @@ class BufferedAsyncNode(Node):
             yield LaneResult(lane_clients, deltas, losses, steps.astype(np.int64), examples.astype(np.int64))
 
     def store_last_trained_models(self, starts: Parameters, lane: LaneResult) -> None:
-        """Store each client's newly trained model, so that `evaluate.last_seen` can evaluate it later.
-
-        If an asynchronous client trained ahead of time, a saved copy of its model is used. The global model from which
-        it started may no longer exist.
-        """
+        """Store each client's newly trained model for later evaluation, if the option `evaluate.last_seen` is set."""
+        # If a client trained before its update was due, use the saved copy of its model. The global model from which it
+        # started may no longer exist.
         if not self._arriving_slots or EARLY_MODELS not in self.memories:
             return super().store_last_trained_models(starts, lane)
         slots = np.array([self._arriving_slots[client] for client in lane.clients.tolist()])
         return self.memories[LAST_SEEN].write(lane.clients, self.memories[EARLY_MODELS].read(slots)[1])
 
     def _select_arriving_updates(self, task: Task, positions: Ids, delivered: Ids, *, last: bool) -> Task:
-        """Restrict the server's request (`task`) to a subset of the asynchronous client updates that arrive now.
+        """Return a copy of the server's instructions (`task`) that covers only a subset of the arriving client updates.
 
-        A client can deliver several updates before the server next changes the model. The updates are therefore summed
-        in subsets that contain each client at most once.
+        In asynchronous training, a client can deliver several updates before the server next changes the model. The
+        updates are therefore summed in subsets that contain each client at most once.
 
         Parameters
         ----------
@@ -356,11 +353,11 @@ def _build_training_adjustments(instructions: ClientInstructions, clients: Ids) 
 def _add_batch_seeds_to_training_options(
     jobs: Sequence[ClientTrainingJob], build_adjustments: Callable[[Ids], TrainingAdjustments] | None, clients: Ids
 ) -> TrainingAdjustments:
-    """Add to asynchronous clients' training options the round number that seeds each client's mini-batches.
+    """Return the local training options of asynchronous clients, extended with a seed for each client's mini-batches.
 
-    The options (adjustments) are a strategy's changes to local training, such as a proximal term. The round number
-    is derived from the version of the global model that the client received.
+    The seed is a round number, derived from the version of the global model that the client received.
     """
+    # The options (adjustments) are a strategy's changes to local training, such as a proximal term.
     rounds = {job.client: job.version + 1 + job.repeat * ROUNDS_PER_REPEAT for job in jobs}
     draws = np.array([rounds[client] for client in clients.tolist()], np.int64)
     return replace(NO_ADJUSTMENTS if build_adjustments is None else build_adjustments(clients), draw_rounds=draws)

@@ -222,7 +222,9 @@ def _count_usable_examples(work: LocalTrainingConfig, counts: Integers) -> Integ
 def _cut_examples_into_batches(
     work: LocalTrainingConfig, counts: Integers, completed_rounds: Integers
 ) -> tuple[Integers, Integers, Integers, Integers]:
-    """Compute where each mini-batch lies in a client's shuffled examples, which are repeated for as long as needed.
+    """Compute where each mini-batch lies in a client's sequence of training examples.
+
+    The sequence consists of one shuffled copy of the client's data per epoch.
 
     Returns
     -------

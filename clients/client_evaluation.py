@@ -49,12 +49,12 @@ def sample_evaluation_clients(counts: npt.NDArray[np.int64], sample_size: int | 
 class ClientEvaluator:
     """Evaluates one model separately for each client, on the client's test examples or else on its training data.
 
-    The evaluation methods take an optional function `run`, which can spread the work over worker processes.
+    To spread the work over worker processes, pass an evaluation method a function that does so, as the argument `run`.
 
     Attributes
     ----------
     evaluator : holds the model and the data.
-    metric : the metric to compute, which is the task's first metric.
+    metric : the metric to compute, which is the first one in the scenario's `task` section.
     clients : the IDs of the clients to evaluate.
     fine_tuning : the local training that `evaluate_fine_tuned` applies before it evaluates.
     """
@@ -205,11 +205,11 @@ def _iterate_evaluation_batches(
 def _gather_examples(data: Any, owners: Ids, positions: Ids) -> Examples:
     """Return a batch of examples, given each example's client and its index within that client's data.
 
-    The indices of a client must be consecutive. The examples are read as one padded row per client, unless most of the
-    rows would be padding.
+    The indices of a client must be consecutive.
     """
     clients, heads, counts = np.unique(owners, return_index=True, return_counts=True)
     width = int(counts.max())
+    # Read the examples as one padded row per client, unless most of the rows would be padding.
     if len(clients) * width > 4 * len(owners):
         rows = data.rows(owners, positions[:, None])
         return Examples(rows.x[:, 0], rows.y[:, 0])
@@ -229,13 +229,15 @@ def build_fine_tuning_config(work: LocalTrainingConfig, epochs: int) -> LocalTra
 def summarize_per_client_metric(name: str, values: Vector, better: str | None) -> dict[str, float]:
     """Summarize a per-client metric by its mean, standard deviation, quantiles and worst tenth. NaN is ignored.
 
-    `sd` is the population standard deviation, and quantiles are interpolated. `worst_decile` is the mean over the worst
-    tenth of the clients, rounded up. If `better` is "lower", the worst clients are those with the highest values.
+    Each key of the result is `name` plus a suffix. The suffix `sd` marks the population standard deviation. The suffix
+    `worst_decile` marks the mean over the worst 10% of the clients. These have the lowest values, or the highest values
+    if `better` is "lower".
 
     >>> summary = summarize_per_client_metric("client_accuracy", np.arange(20) / 20, "higher")
     >>> [f"{summary['client_accuracy_' + key]:.3f}" for key in ("mean", "q10", "q50", "q90", "worst_decile")]
     ['0.475', '0.095', '0.475', '0.855', '0.025']
     """
+    # The number of worst clients is rounded up, and the quantiles are interpolated.
     known = np.sort(values[~np.isnan(values)])
     if not len(known):
         return {}

@@ -73,12 +73,12 @@ class TrainingDevice:
         return view_tensor_as_array(upload_to_gpu(array, self.device))
 
     def move_array_or_reuse_copy(self, name: str, array: Array) -> Array:
-        """Return an array on the training device, and reuse the last copy made under `name` if the values are the same.
+        """Return an array on the training device, reusing a cached copy if the array's values have not changed.
 
-        Do not write to the result. With this cache, training and evaluation in one process share one GPU copy of the
-        model. The cache compares values, not identities, because messages arrive in shared memory that the next round
-        overwrites.
+        `name` is the cache key. Do not write to the result, because other callers share it.
         """
+        # With this cache, training and evaluation in one process share one GPU copy of the model. The cache compares
+        # values, not identities, because messages arrive in shared memory that the next round overwrites.
         if not self.is_gpu or get_gpu_tensor(array) is not None:
             return array
         if name not in self._cached or not _are_bitwise_equal(self._cached[name][0], array):
@@ -352,10 +352,8 @@ def _copy_into_gpu_array(like: NumpyLikeGpuArray, target: Any, source: Any) -> N
 
 
 def _compute_weighted_bincount(like: NumpyLikeGpuArray, bins: Any, weights: Any = None, minlength: int = 0) -> Any:
-    """Implement `np.bincount` with weights on a GPU.
-
-    `minlength` must exceed the largest index. The CPU then need not wait for the GPU to find the number of bins.
-    """
+    """Implement `np.bincount` with weights on a GPU. `minlength` must exceed the largest value in `bins`."""
+    # `minlength` gives the number of bins, so the CPU need not wait for the GPU to find that number.
     if weights is None or not minlength:
         return NotImplemented
     values = like.convert_operand_to_tensor(weights, np.float64)

@@ -68,8 +68,10 @@ EvaluationRunner = Callable[[EvaluationJob, int], list[Any]]
 class Evaluator:
     """Computes the test loss and the metrics of a model from its flat parameter vector, without affecting training.
 
-    With a test set, it reports the mean `loss` and the task's metrics. On a quadratic problem, it reports the weighted
-    sum of the clients' objectives as `loss`, and the Euclidean `distance` to the optimum of that sum.
+    With a test set, the results are the mean `loss` and the configured metrics, such as accuracy.
+
+    On a synthetic quadratic problem, `loss` is the weighted sum of the clients' objectives. A second result,
+    `distance`, is the model's Euclidean distance from the optimum.
 
     Parameters
     ----------
@@ -208,7 +210,7 @@ class Evaluator:
         return results
 
     def run(self, job: EvaluationJob, count: int) -> list[Any]:
-        """Run an evaluation `job` on all `count` chunks of batches in this process. Return the results in order."""
+        """Run all `count` parts of an evaluation in this process, and return their results in order."""
         return job(self, range(count)).results
 
     def evaluate_chunks_on_worker(self, job: EvaluationJob, chunks: range) -> EvaluationChunkResults:
@@ -244,10 +246,10 @@ class Evaluator:
     def evaluate_per_client(
         self, params: Parameters, batches: Iterable[tuple[Examples, Ids]], *, check: bool = True
     ) -> EvaluationChunkResults:
-        """Measure the task's first metric, such as accuracy, separately for each client, on batches that mix clients.
+        """Measure the first configured metric, such as accuracy, separately for each client.
 
-        Each batch comes with the ID of the client that owns each example. The results are pairs of a client and its
-        measurement. A client whose examples span several batches appears several times.
+        Each item of `batches` holds some examples and the client ID of each example. The result holds a pair (client
+        ID, measurement) for each client in each batch.
 
         If `check` is set, the result also says whether one batch could have affected the next, for example because the
         model changed its buffers.
@@ -311,7 +313,8 @@ class Evaluator:
     def _load_model_for_evaluation(self, params: Parameters) -> Iterator[Callable[[], bool]]:
         """Prepare the module for evaluation in a `with` block: load the model, disable gradients, seed generators.
 
-        Yield a function that returns whether the global random generators and the module's buffers are still unchanged.
+        Yield a function that checks for side effects of the evaluation. It returns True if the model has neither drawn
+        random numbers nor changed its buffers.
         """
         key = rng.derive_rng_key(self._seed, "draws")
         with (

@@ -39,8 +39,8 @@ class Memory:
     ----------
     size : the length of a vector.
     dtype : float32, bfloat16 (half the space) or int8 (a quarter).
-    path : a file to map into memory for the vectors that are not on a GPU (`tier: disk`). None keeps them in RAM.
-    seed, name : seed the stochastic rounding of int8, together with the round, the client and the coordinate.
+    path : a memory-mapped file for the vectors that are not on a GPU. None keeps them in RAM.
+    seed, name : determine the random rounding to int8, which also varies with the round, client and vector entry.
     device : the device on which vectors are returned. They are also stored there as long as they fit.
     """
 

@@ -81,10 +81,10 @@ class Node:
     ----------
     index : the node's number.
     trainer : runs the clients' local training.
-    memories : the stores of per-client vectors, by name. The store "delta" holds each client's last update.
-    faults : returns the faults to inject in a round.
+    memories : maps a name to a `Memory` with one vector per client. The entry "delta" holds the clients' last updates.
+    faults : a function that returns the client failures to simulate in a round.
     timeout_s : the time limit for one client's training.
-    hooks : the client-side hooks of the strategy and its drift correction. Their stores must be in `memories`.
+    hooks : the client-side hooks of the strategy and its drift correction. `memories` must hold their vectors.
     states : the per-client states of custom training code.
     uplink : how clients compress what they send. None means no compression.
     device : where updates are validated, corrected and summed.
@@ -133,7 +133,7 @@ class Node:
 
     @property
     def stored_update_memory(self) -> Memory | None:
-        """The store of each client's last update, or None if the strategy does not use stored updates."""
+        """The object that holds each client's last update, or None if the strategy does not use stored updates."""
         return self.memories.get(DELTA)
 
     def train(self, task: Task) -> Reply:
@@ -166,7 +166,7 @@ class Node:
     def finish_task(self, started: PreparedTrainingTask, lanes: Iterator[LaneResult] | None = None) -> Reply:
         """Sum the clients' updates in order of client ID, store their new state, and return the reply for the server.
 
-        `lanes` holds the training results if the clients were trained elsewhere. Without it, they are trained now.
+        By default, this method first trains the clients. If they have already trained, pass their results as `lanes`.
         """
         began, task = perf_counter(), started.task
         totals: RunningTotals = dict.fromkeys(task.sums)
@@ -216,8 +216,7 @@ class Node:
     def _train_absent_clients(self, started: PreparedTrainingTask, clients: Ids) -> tuple[Failure, ...]:
         """Train the clients that do not participate in this round, and return the clients whose training failed.
 
-        Their updates are not sent to the server. The strategy's client hooks run only if a hook sets `trains_offline`.
-        Other hooks would change client state, such as a control variate, without the server's knowledge.
+        Their updates are not sent to the server.
         """
         self._compressor = None
         task = replace(
@@ -226,6 +225,8 @@ class Node:
             sums={},
             instructions=ClientInstructions(started.task.instructions.shared, skips_communication=True),
         )
+        # The strategy's client hooks run only if a hook sets `trains_offline`. Other hooks would change client state,
+        # such as a control variate, without the server's knowledge.
         hooked = any(hook.trains_offline for hook in self.hook_runner.hooks)
         delivery = replace(
             started.delivery,
@@ -257,9 +258,8 @@ class Node:
     ) -> tuple[Vector, Vector]:
         """Return random projections of each client's new update and stored update, for estimating bias and variance.
 
-        The new update is the one that the client would send in `round`. Both results have one row per client, and a
-        client without a stored update has zeros. `order` holds the instructions that the server would send with the
-        model. Nothing is stored.
+        The new update is the one that the client would send in `round`, given the server's instructions `order`. Both
+        results have one row per client. A missing stored update counts as zero. The clients' state does not change.
         """
         delivery = self.begin_task(Task(round, params, clients, {}, instructions=order)).delivery
         sketch = sketch.to_device(self.device)
@@ -434,9 +434,9 @@ class Node:
         return [*memories] if self.states is None else [*memories, (self.states, stem)]
 
     def _begin_round(self, task: Task) -> Task:
-        """Tell the stores of client state that a new round begins, and return `task` with its arrays on the device.
+        """Begin a new round for the clients' stored state, and move the server's arrays to the training device.
 
-        The task is the server's request to train some clients. The device is the one on which they train.
+        `task` holds the server's instructions for the round. Return it with the moved arrays, such as the global model.
         """
         self._begin_round_in_state_stores(task.round)
         if task.receivers is not None:  # A repeated task writes the same rows again.
@@ -655,7 +655,7 @@ class Node:
 
 @dataclass
 class PreparedTrainingTask:
-    """A server's request for one round of training that a node has prepared, but whose reply is not yet computed."""
+    """One round of local training that a node (a group of clients) has prepared but not yet finished."""
 
     node: Node
     task: Task
@@ -688,8 +688,8 @@ def finish_training_tasks(
 ) -> Iterator[Reply]:
     """Yield each node's reply to the server, after the clients of several nodes were trained in one batch.
 
-    `started_tasks` holds each node's prepared training request. `results` holds one training result per group of
-    clients (lane). `first` is the index in `results` of the first group that belongs to these nodes.
+    `started_tasks` holds the round of training that each node has prepared. `results` holds one training result per
+    group of clients (lane). The results for these nodes begin at the index `first`.
     """
     for started in started_tasks:
         last = first + len(started.batchable_lanes)

@@ -29,9 +29,10 @@ class ParametersFrozenThisRound:
     device: TrainingDevice
 
     def fill_untrained_entries(self, rows: Rows, old: Rows | None = None) -> Rows:
-        """Return clients' updates with new values for parameters that are frozen in this round (as in RoLoRA).
+        """Return clients' updates, with the entries of the parameters that are frozen in this round replaced.
 
-        `rows` holds one update per client. The new values come from the array `old`, or are zero if `old` is None.
+        `rows` holds one update per client. The replacements come from the earlier updates `old`, or are zero without
+        them.
         """
         mask = self.device.move_array(self.mask)
         return np.where(mask, np.float32(0.0) if old is None else self.device.move_array(old), rows)
@@ -53,9 +54,9 @@ class ParametersFrozenThisRound:
     def zero_untrained_entries_for_sum(self, request: NodeRequest, terms: ClientBatchVectors) -> ClientBatchVectors:
         """Before clients' updates are summed, zero their entries for the parameters that are frozen in this round.
 
-        `terms` holds the clients' vectors, whose frozen entries were copied from the clients' last updates. `request`
-        describes the sum. If it is a weighted sum that also uses the last updates, as in FedVARP, nothing is zeroed.
+        Nothing is zeroed if the requested sum also uses the clients' stored last updates, as in FedVARP.
         """
+        # The frozen entries of the vectors in `terms` were copied from the clients' last updates.
         if isinstance(request, LinearSum) and request.stale is not None:
             return terms
         memories: Mapping[str, tuple[Ids, Rows]] = {

@@ -29,20 +29,20 @@ _gpu_runs: list[tuple[bool, ...]] = []
 
 
 def set_reproducible_numerics(device: str = "cpu") -> dict[str, str | int]:
-    """Fix the settings that affect floating-point results, and return the machine's fingerprint. Call before training.
+    """Make this process's floating-point results reproducible. Call this function before training.
 
-    - Intel MKL chooses its code path by processor and operand alignment, even with one thread. MKL_CBWR fixes one
-      branch: AVX2, or COMPATIBLE if the processor lacks it. MKL reads this variable once, at its first call, so `import
-      fedsim` already sets it. If MKL was used before that, this function warns and reports the branch in use.
-    - PyTorch and NumPy's BLAS use one thread, because sums would otherwise depend on the number of cores.
-    - A GPU uses deterministic algorithms, a fixed cuBLAS workspace and full float32 products (no TF32), unless
-      `configure_gpu` has allowed nondeterministic kernels.
+    PyTorch and NumPy then use one thread, and Intel MKL uses a fixed instruction set. A GPU uses deterministic
+    algorithms, unless `configure_gpu` has allowed others. A warning is issued if it is too late to configure MKL.
 
-    Operands must also always have the same alignment. The kernels therefore copy their inputs into PyTorch's own
-    allocations, which are aligned to 64 bytes.
-
-    This also makes the allocator keep freed memory for the next training step, which does not affect results.
+    Return a dict that describes the machine and these settings (its fingerprint).
     """
+    # Intel MKL chooses its code path by processor and operand alignment, even with one thread. MKL_CBWR fixes one
+    # branch: AVX2, or COMPATIBLE if the processor lacks it. MKL reads this variable once, at its first call, so `import
+    # fedsim` already sets it. If MKL was used before that, the result reports the branch in use.
+    # With several threads, sums would depend on the number of cores. A deterministic GPU also uses a fixed cuBLAS
+    # workspace and full float32 products (no TF32). Operands must also always have the same alignment. The kernels
+    # therefore copy their inputs into PyTorch's own allocations, which are aligned to 64 bytes.
+    # Keeping freed memory for the next training step does not affect results.
     make_allocator_keep_freed_memory()
     set_import_time_variables()  # Set these again, in case the environment was cleared after the import.
     os.environ["MKL_CBWR"] = IMPORT_TIME_VARIABLES["MKL_CBWR"]
@@ -94,7 +94,8 @@ def _detect_mkl_instruction_set(wanted: str) -> str:
 def _get_threadpool_controller(modules: int) -> ThreadpoolController:
     """Return a cached controller for the thread pools of the loaded BLAS libraries.
 
-    `modules`, the number of imported modules, is the cache key, so a new import triggers a new scan.
+    Pass the number of imported modules as `modules`. An import may load another BLAS library, so the controller is
+    rebuilt when this number changes.
     """
     return ThreadpoolController()
 

@@ -25,9 +25,9 @@ from fedsim.plugins.extension_point import copy_value_if_passed_to_plugin
 
 @dataclass(frozen=True, eq=False)
 class _BeforeTrainingHookResults:
-    """The inputs and results of a strategy's `before_training` hooks, saved for its `after_training` hooks.
+    """The inputs and results of a strategy's `before_training` hooks for one group of clients.
 
-    It covers one group of clients. A hook's result is the term that it adds to the clients' gradients.
+    They are saved for the strategy's `after_training` hooks. Each result is a term to add to the clients' gradients.
     """
 
     clients: Ids
@@ -94,10 +94,9 @@ class ClientHookRunner:
     def call_after_training_hooks(self, task: Task, lane: LaneResult, computed: Rows) -> dict[str, Rows]:
         """Call the strategy's `after_training` hooks for a group of clients that has finished local training.
 
-        Return the float32 vectors that the hooks compute, such as new control variates, by name.
-
-        `computed` holds the updates before compression, and `lane.deltas` holds the updates as the server decodes them.
+        Return a dict of the float32 vectors that the hooks compute, such as new control variates.
         """
+        # `computed` holds the updates before compression. `lane.deltas` holds them as the server decodes them.
         if not self.hooks:
             return {}
         started = self._started_lanes.pop(int(lane.clients[0]), None)

@@ -80,10 +80,12 @@ def check_update_clipping(bound: float | None, layout: Layout) -> None:
 
 
 class Trainer:
-    """Runs the local training of a run's clients. An update depends only on the seed, round, client and starting model.
+    """Runs the clients' local training, and returns their updates.
 
-    Models are passed as flat vectors: the trainable parameters, followed by the buffers. Creating a trainer makes the
-    process numerically reproducible, which limits PyTorch to one thread and Intel MKL to one instruction set.
+    An update depends only on the seed, the round, the client and the starting model. To ensure this, creating a trainer
+    limits PyTorch to one thread and Intel MKL to one instruction set in this process.
+
+    Models are passed as flat vectors: the trainable parameters, followed by the buffers.
 
     Parameters
     ----------
@@ -486,8 +488,8 @@ class Trainer:
     ) -> Iterator[LaneResult]:
         """Train clients in groups (lanes), and yield the result of each group in order of client ID.
 
-        Each result's arrays are valid only until the next result is requested. Its updates are relative to `params` and
-        are clipped to `client.clip_update`.
+        Each update is the trained model minus `params`, clipped to the norm `client.clip_update` if that option is set.
+        Use or copy a result before you read the next one, which may overwrite its arrays.
 
         Parameters
         ----------

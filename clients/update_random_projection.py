@@ -24,8 +24,8 @@ NUM_BUCKETS = 2048
 class RandomProjection:
     """Shortens long vectors, such as client updates, to 2048 entries with a seeded random projection.
 
-    The projection preserves squared norms in expectation. A vector is only converted to float64, and not shortened, if
-    it has at most 8192 entries or if `exact` is set.
+    The projection preserves squared norms in expectation. Vectors with at most 8192 entries keep their length, and are
+    only converted to float64. With `exact=True`, all vectors keep their length.
     """
 
     def __init__(self, seed: int, size: int, *, exact: bool = False) -> None:

@@ -54,7 +54,7 @@ class UpdateValidatingTrainer:
 
     Attributes
     ----------
-    faults : returns the faults to inject, or is None.
+    faults : a function that returns the client failures to simulate, or None.
     params : the starting model, or one row per client.
     clients : the client IDs, in ascending order.
     optimizer_state, buffers : the clients' optimizer states and local buffers, one row per client.
@@ -93,8 +93,8 @@ class UpdateValidatingTrainer:
     ) -> ClientTrainingOutcome:
         """Train clients in groups (lanes), and call `on_lane` with each group's valid updates, in order of client ID.
 
-        If the clients are trained elsewhere, together with the clients of other nodes, pass their results as `lanes`.
-        These results must cover `clients_left_to_train`.
+        If the clients have already trained, pass their results as `lanes`. These results must include every client that
+        has not failed yet, as listed by the property `clients_left_to_train`.
         """
         trained, train_s = self._train_with_retries(self.clients_left_to_train, lanes), 0.0
         while True:

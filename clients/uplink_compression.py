@@ -45,15 +45,12 @@ LAST_SENT_ROUND = "uplink round"
 
 @dataclass(frozen=True)
 class UplinkSettings:
-    """The settings with which clients compress what they send to the server.
-
-    `scales` holds each client's factor for weighted error feedback (EF21-W). `rescales_memories` says whether the
-    vectors stored for error feedback are rescaled to the current learning rate.
-    """
+    """The settings with which clients compress what they send to the server."""
 
     codec: Codec
     seed: int
-    scales: tuple[float, ...] | None = None
+    scales: tuple[float, ...] | None = None  # Each client's factor for weighted error feedback (EF21-W).
+    # Whether the vectors stored for error feedback are rescaled to the current learning rate.
     rescales_memories: bool = False
 
     @property
@@ -88,7 +85,7 @@ class UplinkCompressor:
     def compress_and_decode(self, name: str, clients: Ids, rows: Rows, known: Rows | None = None) -> Rows:
         """Compress one vector per client with error feedback, and return the vectors as the server decodes them.
 
-        `known` is the server's previous copy of these vectors, if it has one. Only the change is then compressed.
+        If the server has an earlier copy of these vectors, pass it as `known`. Only the difference is then compressed.
         """
         feedback = self.settings.codec.feedback
         if known is not None and feedback != "ef21":

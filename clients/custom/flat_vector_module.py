@@ -96,7 +96,8 @@ class FlatVectorModule:
     def find_changing_buffers(self, x: Tensor) -> tuple[str, ...]:
         """Return the names of the buffers that change when the module runs on the batch `x` in train mode.
 
-        The first call runs the module and caches the result. Call `load` again afterward.
+        The first call runs the module, and later calls return the cached result. Running the module changes its
+        buffers, so reload the model with `load` afterward.
         """
         if self._changing_buffers is not None:
             return self._changing_buffers
@@ -112,11 +113,12 @@ class FlatVectorModule:
         return self._changing_buffers
 
     def copy_state_dict(self, *, frozen: bool = True) -> dict[str, npt.NDArray[Any]]:
-        """Return the module's `state_dict` as NumPy arrays. With `frozen=False`, leave out tensors that do not train.
+        """Return a copy of the module's `state_dict` as NumPy arrays, without sparse tensors.
 
-        Sparse tensors are left out. The arrays are copies, with one exception: if user code never receives the module,
-        its frozen parameters in shared memory are returned as read-only views.
+        With `frozen=False`, tensors that do not train are left out too. Frozen parameters that several processes share
+        may be returned as read-only views instead of copies.
         """
+        # Frozen parameters in shared memory need no copy if user code never receives the module.
         arrays = {}
         for name, value in self._get_dense_state_dict().items():
             if not (frozen or self._is_trainable.get(name) or name in self.layout.buffers.names):
@@ -138,10 +140,12 @@ class FlatVectorModule:
     def load_state_dict(self, named: Mapping[str, Any], where: str, what: str) -> Parameters:
         """Load a `state_dict` that user code produced, and return the module's trainable parameters as a flat vector.
 
+        The arguments `where` and `what` are text for error messages. `where` names the user's code, and `what` is
+        placed before the name of the faulty tensor.
+
         Raises
         ------
-        PluginError : a tensor is missing or has the wrong shape. In the message, `where` names the user's code and
-            `what` introduces the tensor's name.
+        PluginError : a tensor is missing or has the wrong shape.
         """
         tensors = self._get_dense_state_dict()
         for name, value in tensors.items():

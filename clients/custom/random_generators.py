@@ -15,15 +15,14 @@ import numpy as np
 
 
 def seed_generators(*key: int) -> None:
-    """Seed the global random generators of Python, NumPy and PyTorch.
-
-    `torch.manual_seed` is avoided: it formats a stack trace for each absent device, which is a thousand times slower.
-    """
+    """Seed the global random generators of Python, NumPy and PyTorch."""
     import torch
 
     number = int(np.random.SeedSequence(key).generate_state(1)[0])  # 32 bits, the most that np.random.seed takes
     random.seed(number)
     np.random.seed(number)  # noqa: NPY002 - user code draws from the legacy global generator
+    # Avoid `torch.manual_seed` on a machine without a GPU. It formats a stack trace for each absent device, which is a
+    # thousand times slower.
     if torch.cuda.is_available() or torch.accelerator.is_available():
         torch.manual_seed(number)
     else:

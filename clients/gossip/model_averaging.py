@@ -131,12 +131,13 @@ class AveragingVarianceStatistics:
 def average_neighbor_models(
     rows: Sequence[ModelAveragingInputs], out: Models, tensors: ParameterTensorSlices, *, correct: bool
 ) -> AveragingVarianceStatistics:
-    """Compute each gossip client's weighted average of its own and its neighbors' models, into its row of `out`.
+    """Average each gossip client's model with its neighbors' models, and write one row per client into `out`.
 
-    Averaging shrinks the variance of a parameter tensor's entries. If `correct` is set, each tensor is rescaled to
-    restore that variance. Otherwise, the change in variance is only measured. A tensor is not rescaled if its variance
-    is zero before or after averaging. If one model has all the weight, that model is copied.
+    Averaging shrinks the variance of a parameter tensor's entries. Return statistics on this change. If `correct` is
+    set, also rescale each tensor to restore its variance.
     """
+    # A tensor is not rescaled if its variance is zero before or after averaging. If one model has all the weight in the
+    # average, that model is copied.
     shape = (len(rows), len(tensors.slices))
     result = np.zeros(shape), np.zeros(shape), np.ones(shape), np.zeros(shape, bool)
     max_models = max((len(row.models) for row in rows), default=0)
@@ -178,7 +179,8 @@ def _restore_tensor_variance(
 ) -> tuple[npt.NDArray[Any], ...]:
     """Measure the variance of one parameter tensor's entries after gossip averaging, and optionally restore it.
 
-    Return the variance before and after rescaling, the rescaling factor, and whether the variance vanished.
+    Averaging different models shrinks this variance, and rescaling the tensor restores it. Return, for each client, the
+    variance before and after rescaling, the scale factor, and whether averaging reduced the variance to zero.
 
     Parameters
     ----------

@@ -201,9 +201,9 @@ class GossipNode:
         return report, succeeded, ModelsSentToNeighbors(succeeded, trained_models, fresh.means, fresh.variances)
 
     def _build_training_adjustments(self, clients: Ids) -> TrainingAdjustments:
-        """Tell local training how many rounds each client has completed, so that it can resume its shuffled data.
+        """Return local training options that hold the number of rounds that each gossip client has completed.
 
-        This is needed for `client.carry_batches`.
+        With the option `client.carry_batches`, a client needs this number to resume its shuffled data where it stopped.
         """
         return TrainingAdjustments(completed_rounds=self.completed_rounds[self._find_local_client_indices(clients)])
 
@@ -314,10 +314,12 @@ class GossipNode:
     def evaluate_models(
         self, clients: Ids, published: Mapping[int, SumOfGossipClientModels]
     ) -> tuple[dict[str, Any], dict[str, Vector]]:
-        """Evaluate the models of some gossip clients. Return a report, and each metric with one value per client.
+        """Evaluate the models of some gossip clients, and measure how far the models are from consensus.
 
-        The report measures consensus: it sums the squared distances of this node's models from the mean of all clients'
-        models. The first node also evaluates that mean model. `published` holds each node's sum of models.
+        `published` holds each node's sum of client models, from which the mean of all models is computed.
+
+        Return two dicts. The first has the summed squared distances of this node's models from the mean model. On node
+        0, it also has the mean model's metrics. The second has each metric with one value per client.
         """
         mean = np.zeros(self.tensors.size)
         for _, part in sorted(published.items()):

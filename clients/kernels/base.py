@@ -18,9 +18,10 @@ MAX_EXAMPLES_PER_PASS = 1024
 
 @dataclass(frozen=True)
 class LaneResult:
-    """The results of local training for a group of clients that trained together (a lane). Row i is `clients[i]`.
+    """The results of local training for a group of clients that trained together (a lane).
 
-    `deltas` and `optimizer_state` may be views of the kernel's own buffers. Copy them before the kernel trains again.
+    Each array has one row per client. The next local training may overwrite the updates (`deltas`) and the optimizer
+    states, so copy them if you need them longer.
 
     Attributes
     ----------
@@ -101,8 +102,8 @@ class Kernel(Protocol):
 
         Parameters
         ----------
-        params : the flat starting model of all clients, or one row per client, as in gossip. If the kernel updates
-            buffers, they follow the parameters.
+        params : the flat starting model of all clients, or one row per client, as in gossip. If training changes the
+            model's buffers, each vector holds them after the parameters.
         clients : the client IDs.
         round : the round number, which seeds the batches and selects the learning rate.
         optimizer_state : the clients' `LaneResult.optimizer_state` of an earlier round, or None for a new optimizer.

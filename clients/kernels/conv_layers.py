@@ -145,8 +145,8 @@ class Reshape:
 class AutogradLayer:
     """Wraps a PyTorch operation without parameters as a network layer, and uses autograd for its backward pass.
 
-    `elementwise` says that the operation treats each entry of its input separately. `increasing` says that such an
-    operation is monotonically increasing.
+    Set `elementwise` if the operation treats each entry of its input separately. Also set `increasing` if it is
+    monotonically increasing, like tanh.
     """
 
     apply: Callable[[Tensor], Tensor]
@@ -247,8 +247,8 @@ class WinogradConvolution:
 class PooledConvolution:
     """A convolution with stride 1 that is fused with the following 2x2 max pooling, in the channels-last format.
 
-    Only the maximum of a pooling window has a gradient, so three quarters of the usual backward pass multiply by zero.
-    If `sparse` is set, the weight gradient skips these products.
+    Max pooling passes a gradient to only one of the four outputs in each window. If `sparse` is set, the backward pass
+    saves time by computing the weight gradient from these outputs only.
     """
 
     convolution: Convolution
@@ -302,15 +302,16 @@ class PooledConvolution:
 class WindowConvolution:
     """A convolution that precedes 2x2 pooling, computed as one matrix product. This is fastest for few channels.
 
-    For a k x k filter, the four outputs of a pooling window read one input patch of size (k + 1) x (k + 1). Each filter
-    is copied to its four offsets in such a patch, which gives a matrix (4 * filters, patch). That matrix multiplies the
-    patches (patch, windows * batch). Compared with the usual unfolding (im2col), there are a quarter as many patches to
-    copy, and the matrix is less narrow.
+    The output has the shape (4, batch, filters, height / 2, width / 2). Its first axis holds the four values of each
+    pooling window, which the next layer (`PoolingAfterWindowConvolution`) reduces to one.
 
-    The output is (4, batch, filters, height / 2, width / 2), with the examples last in memory.
-    `PoolingAfterWindowConvolution` reduces its first axis. `image` is the input's shape (channels, height, width), and
-    `filters` is the weight's shape.
+    The argument `image` is the input's shape (channels, height, width), and `filters` is the weight's shape.
     """
+
+    # For a k x k filter, the four outputs of a pooling window read one input patch of size (k + 1) x (k + 1). Each
+    # filter is copied to its four offsets in such a patch, which gives a matrix (4 * filters, patch). That matrix
+    # multiplies the patches (patch, windows * batch). Compared with the usual unfolding (im2col), there are a quarter
+    # as many patches to copy, and the matrix is less narrow. The output has the examples last in memory.
 
     def __init__(self, convolution: Convolution, image: Sequence[int], filters: Sequence[int]) -> None:
         self._convolution, self._image = convolution, image

@@ -135,13 +135,12 @@ class TracedLayerSequence:
 
 
 def trace_module_into_layer_sequence(module: nn.Module, input_shape: tuple[int, ...]) -> TracedLayerSequence | None:
-    """Express a module as a plain sequence of supported layers, or return None if that is impossible.
+    """Convert a convolutional network to a sequence of fedsim's faster layers. Return None if that is impossible.
 
-    The chain matches the module in its current mode, train or eval.
-
-    torch.fx traces the forward pass. The chain must then reproduce the module's output and its random draws. That test
-    uses fixed random weights and inputs, so that all processes come to the same conclusion.
+    The result is valid only for the module's current mode, train or eval.
     """
+    # torch.fx traces the forward pass. The traced layers must then reproduce the module's output and its random draws.
+    # That test uses fixed random weights and inputs, so that all processes come to the same conclusion.
     owners = {type(part) for part in module.modules() if any(True for _ in part.parameters(recurse=False))}
     if owners - {nn.Linear} != {nn.Conv2d} or _has_pytorch_hooks(module) or may_module_crash_in_channels_last(module):
         return None
@@ -320,10 +319,8 @@ def _bind_fx_node_arguments(node: fx.Node) -> Callable[[Tensor], Tensor]:
 def _reorder_layers_for_speed(
     layers: list[Layer], images: dict[int, tuple[int, ...]], weights: Sequence[Tensor]
 ) -> TracedLayerSequence:
-    """Speed up a convolutional network: move max pooling early, and choose each convolution's fastest implementation.
-
-    The choice depends only on shapes.
-    """
+    """Speed up a convolutional network: run max pooling earlier, and use the fastest code for each convolution."""
+    # The choice of an implementation depends only on the shapes of the images and the weights.
     if not images:
         raise _UnsupportedModuleError
     for depth in range(len(layers)):

@@ -215,10 +215,9 @@ def _can_train_on_one_example(module: nn.Module, x: Tensor) -> bool:
 def _check_vmap_gradients(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> CustomModelCheckResult:
     """Test whether `torch.func.vmap` gives a custom model the same gradients as autograd, for two trial clients.
 
-    If so, choose the `vmap` kernel. Otherwise, choose `sequential`, which trains one client at a time.
-
-    The second client's batch is padded, which reveals a model whose examples affect each other.
+    If so, the result selects batched training with `vmap`. Otherwise, it selects training one client at a time.
     """
+    # The second client's batch is padded, which reveals a model whose examples affect each other.
     weights, short = list_trainable_parameters(module), max(1, len(x) // 2)
     try:
         scale = torch.zeros((2, len(x)), device=x.device)

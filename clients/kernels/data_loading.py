@@ -32,11 +32,9 @@ _DTYPES = {np.dtype(np.float32): torch.float32, np.dtype(np.int64): torch.int64,
 
 
 def copy_to_tensor(array: npt.NDArray[Any], device: torch.device) -> Tensor:
-    """Copy a float32, int64 or uint8 array into a new tensor on the device.
-
-    The rounding of a matrix product depends on the alignment of its operands. PyTorch's allocations are aligned, but an
-    array from a message may have any address. The array may already be on the GPU (`NumpyLikeGpuArray`).
-    """
+    """Copy a float32, int64 or uint8 array, from the CPU or a GPU, into a new tensor on `device`."""
+    # The rounding of a matrix product depends on the memory alignment of its operands. A new PyTorch tensor is aligned,
+    # but an array from a message may have any address.
     if (tensor := get_gpu_tensor(array)) is not None:
         return tensor.to(device, copy=True, memory_format=torch.contiguous_format)
     if device.type != "cpu":
@@ -96,7 +94,7 @@ class ExampleSource(Protocol):
 
     @property
     def dataset_key(self) -> Any:
-        """A hashable value that identifies the dataset. Sources that read the same data have the same key."""
+        """A hashable value that identifies the dataset, to detect that two runs read the same training data."""
 
     def gather_examples(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
         """Return the features and targets of some clients' examples, each with the leading axes (clients, examples).

@@ -73,20 +73,16 @@ def choose_kernel(
 ) -> KernelChoice:
     """Choose the implementation of local training (the kernel), and how many clients it trains at once.
 
-    `module_check` is the result of testing a custom model or loss on a few examples.
-
-    - Quadratic problems always use the `quadratic` kernel.
-    - `lane: 1`, bfloat16, gradient accumulation and gradient checkpointing select `sequential`.
-    - Linear layers with ReLU use `stack` if the loss has a hand-written derivative. Other models use `vmap`.
-    - A custom model uses the kernel in `module_check`.
-
-    `lane: auto` trains as many clients at once as fit into `lane_bytes`:
-
-    - On a CPU, the limit stands for the cache. A client needs twice the size of the parameters plus the activations of
-      one batch. Convolutional models train one client at a time, unless `choose_convolution_kernel` changes that.
-    - On a GPU, the limit stands for memory, and a client needs everything that it allocates.
-    - For a custom model, the forward pass counts too, because autograd saves no activations in a frozen backbone.
+    The scenario key `client.lane` sets the number of clients. With `auto`, it is as many as fit into the memory limit
+    `client.lane_bytes`. For a custom model or loss, pass the result of testing it on a few examples as `module_check`.
     """
+    # Quadratic problems always use the `quadratic` kernel. `lane: 1`, bfloat16, gradient accumulation and gradient
+    # checkpointing select `sequential`. Linear layers with ReLU use `stack` if the loss has a hand-written derivative.
+    # Other models use `vmap`. A custom model uses the kernel in `module_check`.
+    # On a CPU, the memory limit stands for the cache. A client needs twice the size of the parameters plus the
+    # activations of one batch. Convolutional models train one client at a time, unless `choose_convolution_kernel`
+    # changes that. On a GPU, the limit stands for memory, and a client needs everything that it allocates. For a custom
+    # model, the forward pass counts too, because autograd saves no activations in a frozen backbone.
     device_type = torch.device(device).type
     budget = work.lane_bytes or LANE_BYTES[device_type]
     size = sum(parameter.numel() for parameter in list_trainable_parameters(module))
@@ -130,12 +126,12 @@ def choose_kernel(
 def choose_convolution_kernel(
     choice: KernelChoice, work: LocalTrainingConfig, module: nn.Module, input_shape: tuple[int, ...], loss: Loss
 ) -> KernelChoice:
-    """Switch to a faster implementation of local training if the model is a convolutional network on a CPU.
+    """Return a faster implementation of local training (a kernel) for a convolutional network on a CPU.
 
-    A plain sequence of layers uses the `convolution` kernel. It trains several clients at once if it has few channels
-    and the loss is cross-entropy. Other networks use `tuned_sequential` if a speedup applies. Otherwise, `choice` is
-    returned. The module must take floating-point inputs.
+    If there is none, return the earlier `choice`. The module must take floating-point inputs.
     """
+    # A plain sequence of layers uses the `convolution` kernel. It trains several clients at once if it has few channels
+    # and the loss is cross-entropy. Other networks use `tuned_sequential` if a speedup applies.
     if work.lane == 1 or work.memory_saving_option is not None or work.untuned_convolutions:
         return choice
     chain, reason = trace_module_into_layer_sequence(module, input_shape), "a chain of convolutions and dense layers"

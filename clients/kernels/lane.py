@@ -51,11 +51,11 @@ class BatchedTrainingStepper(Protocol):
 
 
 class LaneKernel:
-    """Trains a group of clients (a lane) with batched operations, without waiting for the GPU between steps.
+    """Trains a group of clients (a lane) with batched operations. Clients may differ in their number of steps."""
 
-    Clients are sorted by their number of steps, in descending order. The clients that are still training are then
-    always the first rows, and the rows of finished clients are not touched again.
-    """
+    # Clients are sorted by their number of steps, in descending order. The clients that are still training are then
+    # always the first rows, and the rows of finished clients are not touched again. The CPU does not wait for the GPU
+    # between steps.
 
     def __init__(
         self,
@@ -113,8 +113,8 @@ class LaneKernel:
     ) -> LaneResult:
         """Train a group of clients together on mini-batches that are already drawn, and return their updates.
 
-        `clients` holds the IDs under which `source` provides their examples. If `out` is given, the updates are written
-        into it. It must be on the training device, and it may be `params` itself.
+        The examples are read from `source`, using the client IDs in `clients`. To avoid an allocation, pass an array
+        for the updates as `out`. This array must be on the training device, and may be the starting models `params`.
         """
         steps, order = batches.steps, batches.client_order_by_step_count
         update, step = self.step_settings.for_round(round, adjustments), (stepper or self.stepper).step

@@ -102,9 +102,10 @@ class Lane:
 class MultiPhaseTrainingKernel(ABC):
     """Runs local training that has several phases, such as training first the model's head and then its body.
 
-    Personalization methods use this. Each phase is an ordinary local training. Two groups of clients can train as one
-    batch if their values of `batching_key` are equal.
+    Personalization methods use this class. Each phase is an ordinary local training.
     """
+
+    # Two groups of clients can train as one batch if their kernels have equal values of `batching_key`.
 
     batching_key: object
 
@@ -301,17 +302,14 @@ def _get_lane_device(lane: Lane) -> torch.device:
 
 
 class _LaneWithMinibatches(NamedTuple):
-    """A group of clients that train together (a lane), with the mini-batches that were drawn for them.
-
-    `rows` gives the position of each client in `batches`. `widths` gives the padded batch size of each local step.
-    """
+    """A group of clients that train together (a lane), with the mini-batches that were drawn for them."""
 
     number: int
     lane: Lane
     kernel: LaneKernel
     batches: Batches
-    rows: Integers
-    widths: tuple[int, ...]
+    rows: Integers  # The position of each client in `batches`.
+    widths: tuple[int, ...]  # The padded batch size of each local step.
     adjustments: TrainingAdjustments
 
 

@@ -161,9 +161,10 @@ class SequentialKernel:
         )
 
     def _load_optimizer_state(self, slots: Tensor, optimizer_state: npt.NDArray[np.float32] | None) -> Tensor | None:
-        """Load the clients' stored optimizer states, such as momentum, into the tensor `slots`.
+        """Copy the clients' stored optimizer states, such as momentum, into the output tensor `slots`.
 
-        Without stored states, `slots` is set to zero. Return the stored step counts, or None if there are none.
+        If no states are stored, fill the tensor with zeros. Return how many optimizer steps each client took in earlier
+        rounds, or None if these counts are not stored.
         """
         if optimizer_state is None or not self._optimizer.num_state_vectors:
             slots.zero_()

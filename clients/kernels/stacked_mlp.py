@@ -112,11 +112,13 @@ SIMD_WIDTHS = (16, 8, 4)
 
 @dataclass(frozen=True, kw_only=True)
 class MultiLaneCrossEntropy(CrossEntropy):
-    """The cross-entropy loss for several groups of clients (lanes) in one batch, with the same rounding as separately.
+    """The cross-entropy loss for several groups of clients (lanes) that are joined into one batch.
 
-    PyTorch processes `simd_width` examples per vector (SIMD) instruction. It may round the examples that are left over
-    at the end of a group differently. `remainder_indices` lists these examples.
+    The results are bitwise identical to computing the loss for each group separately.
     """
+
+    # PyTorch processes `simd_width` examples per vector (SIMD) instruction. It may round the examples that are left
+    # over at the end of a group differently. `remainder_indices` lists these examples.
 
     remainder_indices: Integers
     simd_width: int
@@ -129,11 +131,11 @@ class MultiLaneCrossEntropy(CrossEntropy):
 def log_softmax(front: Tensor, remainder: Integers, simd_width: int) -> Tensor:
     """Return the log-softmax of logits (classes, clients, batch), with rounding that does not depend on batching.
 
-    PyTorch uses vector (SIMD) instructions for `simd_width` examples at a time, and scalar code for the examples that
-    are left over. The two may round differently. This function uses the scalar code for exactly the examples in
-    `remainder`, which are flat indices into (clients, batch). A group of clients then gets bitwise identical results
-    whether it trains alone or together with other groups.
+    A group of clients thus gets bitwise identical results whether it trains alone or together with other groups.
     """
+    # PyTorch uses vector (SIMD) instructions for `simd_width` examples at a time, and scalar code for the examples that
+    # are left over. The two may round differently. This function uses the scalar code for exactly the examples in
+    # `remainder`, which are flat indices into (clients, batch).
     classes, clients, padded_size = front.shape
     count = clients * padded_size
     if not count % simd_width and not len(remainder):
@@ -149,16 +151,17 @@ def log_softmax(front: Tensor, remainder: Integers, simd_width: int) -> Tensor:
 
 
 def find_examples_left_over_by_simd(lanes: Integers, padded_size: int, simd_width: int) -> Integers:
-    """Find the examples whose softmax PyTorch computes with scalar code, because they do not fill a SIMD vector.
+    """Find the examples that are left over when PyTorch's softmax processes `simd_width` examples at a time.
 
-    Several groups of clients (lanes) share one batch, and the result holds flat indices into (clients, batch).
-
-    These are the last (clients * padded_size) mod `simd_width` examples of a lane, where `padded_size` is the batch
-    size. `lanes` gives the lane of each client. A lane's clients must be in order, but need not be adjacent.
+    PyTorch may round these examples differently. Each group of clients (lane) is considered separately. `lanes` gives
+    the group of each client, and `padded_size` is the batch size. The result holds flat indices into an array of the
+    shape (clients, batch).
 
     >>> find_examples_left_over_by_simd(np.array([0, 0, 1]), 3, 4).tolist()
     [4, 5, 6, 7, 8]
     """
+    # PyTorch uses scalar code for the last (clients * padded_size) mod `simd_width` examples of a lane, because they do
+    # not fill a SIMD vector. A lane's clients must be in order, but need not be adjacent.
     # For a few short lanes, plain Python is faster than a dozen NumPy calls.
     rows, indices, end = lanes.argsort(kind="stable").tolist(), [], 0
     for count in np.bincount(lanes).tolist():

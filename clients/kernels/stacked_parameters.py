@@ -24,7 +24,7 @@ from fedsim.optimizers.adaptive_lr import (
 class StackedClientParameters:
     """The model parameters and optimizer states of several clients, each tensor with a leading client axis.
 
-    Each tuple has one entry per parameter tensor of the model.
+    The attributes that are tuples have one entry per parameter tensor of the model.
 
     Attributes
     ----------
@@ -62,11 +62,12 @@ class StackedClientParameters:
     ) -> None:
         """Take one optimizer step for all clients, in place. The gradients are overwritten.
 
-        `unused` holds the indices of the parameters that the loss does not depend on. Their gradients are zero. As in
-        `torch.optim`, the step skips these parameters: no weight decay, no momentum, and no change to the optimizer's
-        state. A proximal term or a drift correction gives every parameter a gradient, so then only weight decay is
-        skipped.
+        `unused` holds the indices of the parameters that the loss does not depend on. The step skips these parameters,
+        as `torch.optim` skips those without a gradient.
         """
+        # The gradients of unused parameters are zero. Skipping means no weight decay, no momentum, and no change to the
+        # optimizer's state. A proximal term or a drift correction gives every parameter a gradient, so then only weight
+        # decay is skipped.
         if update.is_plain_sgd and not self.shift:
             for weight, gradient in zip(self.weights, gradients, strict=True):
                 weight.add_(gradient, alpha=-update.rate)
@@ -132,10 +133,8 @@ class StackedClientParameters:
 
 
 def make_gradients_writable(gradients: Sequence[Tensor]) -> list[Tensor]:
-    """Return gradients that can be changed in place, and copy those that cannot.
-
-    Autograd returns the same tensor for both terms of `a + b`, and an expanded scalar for `a.sum()`.
-    """
+    """Return the gradients in a form that is safe to modify in place, by copying those that share memory."""
+    # Autograd returns the same tensor for both terms of `a + b`, and an expanded scalar for `a.sum()`.
     seen: set[int] = set()
     writable = []
     for gradient in gradients:

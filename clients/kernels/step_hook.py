@@ -80,13 +80,11 @@ class _GradientRecorder(StackedClientParameters):
 
 @dataclass(frozen=True)
 class TrainingStepWithHook:
-    """Runs an `on_step` hook, which can replace the gradients, before each local step of clients that train together.
-
-    The clients are sorted by their number of steps during training. `order` holds each client's index before sorting.
-    """
+    """Runs an `on_step` hook, which can replace the gradients, before each local step of a group of clients."""
 
     kernel_step: Callable[[StackedClientParameters, LocalStepMinibatches, OptimizerStepSettings], Tensor]
     hook: StepHook
+    # During training, the clients are sorted by their number of steps. This is each client's index before sorting.
     order: Ids
 
     def step(

@@ -17,10 +17,13 @@ from fedsim.task import Loss
 
 
 class VmapTrainingStepper:
-    """Takes one local training step for several clients at once with `torch.func.vmap`. Buffers must be constant.
+    """Takes one local training step for several clients at once with `torch.func.vmap`.
 
-    `unused` holds the indices of the trainable parameters that get no gradient. `torch.func` returns zeros for them.
+    The module must not change its buffers. The argument `unused` lists, by index, the trainable parameters that the
+    loss does not depend on.
     """
+
+    # `unused` is needed because `torch.func` returns zeros for a parameter that gets no gradient.
 
     name = "vmap"
 

@@ -18,9 +18,10 @@ from fedsim.core.parameter_roles import ParameterRoles, Role
 
 
 class PersonalizedTrainingLane:
-    """A group of clients as a personalization method sees it: their models, their state, and methods to train them.
+    """The interface through which a personalization method reads and trains the models of a group of clients.
 
-    It implements `PersonalLane`. All vectors cover the full model, including its private parameters.
+    It also gives access to the clients' personal states. All vectors cover the full model, including the parameters
+    that stay private to a client.
 
     Parameters
     ----------
@@ -29,6 +30,8 @@ class PersonalizedTrainingLane:
     parts : the named parts of the clients' personal states, each with one row per client.
     export : converts each array before the personalization method receives it.
     """
+
+    # This class implements `PersonalLane`.
 
     def __init__(
         self,

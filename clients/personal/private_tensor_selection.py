@@ -23,7 +23,8 @@ def assign_shared_private_or_frozen(
 ) -> ParameterRoles:
     """Decide for each tensor of a model whether it is shared with the server, private to each client, or frozen.
 
-    `required` holds name patterns that the model itself declares private.
+    The personalization `method` selects the private or frozen tensors. The model may declare further tensors private:
+    pass glob patterns for their names as `required`.
 
     Raises
     ------
@@ -51,12 +52,14 @@ def match_tensor_name_patterns(
 ) -> frozenset[str]:
     """Return the tensor names that match any of the glob patterns. A layer's name matches all tensors of that layer.
 
+    Two arguments serve only the error message: `key` is the scenario key of the patterns, and `remedy` is advice.
+
     >>> sorted(match_tensor_name_patterns(["head", "*.bias"], ["body.weight", "body.bias", "head.weight"], "private"))
     ['body.bias', 'head.weight']
 
     Raises
     ------
-    ScenarioError : a pattern matches no name. The message contains `key`, all names and `remedy`.
+    ScenarioError : a pattern matches no name. The message lists the valid names.
     """
     matched: set[str] = set()
     for pattern in patterns:
@@ -69,7 +72,7 @@ def match_tensor_name_patterns(
 
 
 def find_head_and_norm_tensors(module: nn.Module, layout: Layout) -> ModelParts:
-    """Return the names of a module's tensors, of its head, and of its normalization layers."""
+    """Return the names of all tensors of a model, of those in its head, and of those in its normalization layers."""
     names = _list_tensor_names(layout)
     layers = {path for path, layer in module.named_modules() if _is_normalization_layer(layer)}
     normalization = tuple(name for name in names if _get_layer_path(name) in layers)

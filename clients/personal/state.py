@@ -23,12 +23,12 @@ PRIVATE_TENSORS, PERSONAL_BUFFERS = "model.private", "model.buffers"
 class PersonalStateLayout:
     """Records where each part of a client's personalization state, such as its private layers, lies in one flat vector.
 
-    A state holds the client's private tensors, followed by the method's own vectors, such as Ditto's personal model. If
-    the method has such vectors, the state also holds the buffers of the personal model.
+    The client's private tensors come first. Any vectors that the personalization method keeps, such as Ditto's personal
+    model, follow. In that case, the state also holds the buffers of the personal model.
 
     Raises
     ------
-    ScenarioError : the method's `start` does not return a dict of one-dimensional arrays.
+    ScenarioError : the personalization method's `start()` does not return a dict of one-dimensional arrays.
     """
 
     def __init__(

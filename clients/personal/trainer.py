@@ -65,10 +65,8 @@ def create_trainer(
 class PersonalTrainer(Trainer, MultiPhaseTrainingKernel):
     """Trains clients with a personalization method, and exposes only the shared parameters to the rest of fedsim.
 
-    `layout` and all vectors in arguments and results cover the shared tensors, unless a docstring says otherwise. Each
-    node has its own instance (see `with_personal_state_store`), which reads its clients' personal states from `memory`.
-    Training returns the new states in `LaneResult.personal_state`, and the node stores them for the clients that did
-    not fail.
+    Model vectors in arguments and results omit the clients' private tensors, unless a method says otherwise. Training
+    reads each client's personal state, such as its private layers, and returns the new state for the caller to store.
 
     Parameters
     ----------
@@ -80,6 +78,10 @@ class PersonalTrainer(Trainer, MultiPhaseTrainingKernel):
     ------
     ScenarioError : the method does not fit the model.
     """
+
+    # `layout` covers only the shared tensors too. Each node has its own instance (see `with_personal_state_store`),
+    # which reads its clients' personal states from `memory`. Training returns the new states in
+    # `LaneResult.personal_state`, and the node stores them for the clients that did not fail.
 
     name = "personal"
 
