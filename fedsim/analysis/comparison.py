@@ -158,7 +158,7 @@ class Comparison:
     seeds : the seeds. Every strategy ran once with each.
     entries : the runs, seed by seed.
     requested_target : the metric value that the user asked the runs to reach, if any.
-    last : final values are means over this many last evaluations.
+    last : the number of evaluations at the end of a run that are averaged to give a metric's final value.
     difference_notes : by label, how a variant differs from the others in data, initial parameters or participants.
     extra_metrics : metrics to compare in addition to the default ones.
     tuning : the result of hyperparameter tuning, or None if nothing was tuned.
@@ -319,10 +319,12 @@ class Comparison:
 
     @cached_property
     def _metrics_eligible_for_comparison(self) -> list[ComparisonMetric]:
-        """The metrics on which strategies may be compared, including any that no run turns out to report.
+        """The names and definitions of the metrics on which strategies may be compared, in display order.
 
-        The order is: the personal models' metrics, accuracy, the task's metrics, requested metrics, other defaults.
+        The list can include metrics that no run has recorded.
         """
+        # The order is: metrics of the personalized models, accuracy, metrics from the scenario's `task:` section,
+        # metrics that the user requested, and the other default metrics.
         task_metrics = select_task_metrics(name for entry in self.entries for name in entry.outcome.final)
         extra = [
             name for name in self.extra_metrics if name not in {*task_metrics, *(m.name for m in DEFAULT_MEASURES)}
@@ -373,7 +375,11 @@ class Comparison:
 
     @cached_property
     def summaries(self) -> dict[str, dict[str, StrategyMetricSummary]]:
-        """The statistics by metric and strategy: mean, interval, difference to the baseline, Holm-adjusted p-value."""
+        """The statistics of a comparison, for each metric and strategy.
+
+        They are the mean over seeds, its confidence interval, the difference to the baseline strategy, and a p-value
+        that is adjusted for multiple tests by Holm's method.
+        """
         by_measure = {}
         for measure in self.measures:
             values = {label: self.values(measure, label) for label in self.labels}

@@ -36,11 +36,12 @@ class ConfidenceBand:
 def align_curves_by_round(
     series: Sequence[tuple[Rounds, Vector]], *, is_finished: bool = True
 ) -> tuple[Rounds, Vector]:
-    """Put the metric curves of several seeds on one common list of rounds. Returns rounds (T,) and values (seeds, T).
+    """Put the metric curves of several seeds on one common list of rounds.
 
-    Values are forward-filled, and NaN before a series starts. A run that stopped early thus keeps its last value, and
-    the mean covers the same seeds in every round. For runs in progress, pass `is_finished=False` to get NaN after the
-    last value.
+    Returns the T common rounds, and the values as an array of shape (seeds, T). A curve is NaN before its first
+    measurement, and repeats its previous value in rounds without a measurement. A run that stopped early thus keeps its
+    last value, so a mean over seeds covers the same seeds in every round. For runs in progress, pass
+    `is_finished=False` to get NaN after the last measurement instead.
 
     >>> align_curves_by_round([(np.array([0, 2]), np.array([1.0, 3.0])), (np.array([1]), np.array([5.0]))])[1].tolist()
     [[1.0, 1.0, 3.0], [nan, 5.0, 5.0]]

@@ -68,9 +68,9 @@ def load(
 
 
 def _find_runs_folder(store: str | Path) -> Path | None:
-    """Return the path of `store` if it names the folder of a run, comparison or sweep, and None if it names a database.
+    """Return the location that the user gave for loading results, if it is the folder of a run, comparison or sweep.
 
-    `store` is the location from which the user asked to load results.
+    Return None if the location is a database.
     """
     if "://" in str(store):
         return None
@@ -147,8 +147,9 @@ def load_run(folder: str | Path) -> pd.DataFrame:
 def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -> pd.DataFrame:
     """Return the metrics of several runs as one long-format DataFrame, opening each results database only once.
 
-    A run that is missing from its database is read from rounds.csv. That file lacks round 0 and metrics with a suffix,
-    such as `probe_variance.fedvarp`.
+    A run that is missing from its database is read from the file rounds.csv in its folder. That file is less complete.
+    It lacks the evaluation before training (round 0), and metrics with a dot in their name, such as
+    `probe_variance.fedvarp`.
     """
     import pandas as pd
 
@@ -203,8 +204,11 @@ def open_database_for_writing(store: str | Path) -> Store:
 def choose_results_database(arguments: Sequence[str], store: str | None) -> str:
     """Choose the results database in which a command looks up the runs named on its command line.
 
-    The `--store` option (`store`) takes precedence. Next comes the database of the first run folder among the
-    arguments. The default is runs/fedsim.db.
+    The first of these that is available is used:
+
+    - `store`, the database that the user gave with `--store`;
+    - the database of the first run folder in `arguments`;
+    - the default, runs/fedsim.db.
     """
     if store:
         return store

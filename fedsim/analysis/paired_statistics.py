@@ -174,12 +174,12 @@ def compute_extra_rounds_to_target(
 ) -> PairedDifference:
     """Return how many more rounds a strategy needs than a baseline to reach a target metric value, paired by seed.
 
-    `runs` and `baseline` hold the rounds needed for each seed. The baseline's rounds are first multiplied by `times`,
-    so `times=0.5` compares the strategy with half of the baseline's rounds.
+    `runs` and `baseline` hold the number of rounds needed for each seed. The result is NaN if any run never reached the
+    target. The optional factor `times` scales the baseline's rounds. For example, use 0.5 to test the claim that the
+    strategy needs only half as many rounds as the baseline.
 
-    The result is NaN if any run never reached the target. A run may have reached the target in any round between two
-    evaluations. The confidence interval is widened to cover this uncertainty. The p-value assumes the rounds that make
-    the two strategies most similar.
+    The model is not evaluated in every round, so the exact round in which it reached the target is unknown. The
+    confidence interval and the p-value are conservative to allow for this.
 
     >>> late, soon = RoundsToTarget(20, apart=10), RoundsToTarget(10, apart=10)
     >>> apart = compute_extra_rounds_to_target([late, late], [soon, soon])
@@ -190,6 +190,8 @@ def compute_extra_rounds_to_target(
         return paired_difference([], [])
     rounds, baseline_rounds = [run.round for run in runs], [times * run.round for run in baseline]
     observed = paired_difference(rounds, baseline_rounds)
+    # A run may have reached the target in any round between two evaluations. The interval covers both extremes, and the
+    # p-value assumes the rounds that make the two strategies most similar.
     lowest = paired_difference([run.earliest_round_reaching_target for run in runs], baseline_rounds)
     highest = paired_difference(rounds, [times * run.earliest_round_reaching_target for run in baseline])
     may_be_zero = observed.count > 1 and lowest.mean <= 0 <= highest.mean
@@ -245,10 +247,12 @@ def log_rank_test(runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTar
 def _compute_log_rank_scores(runs: Sequence[RoundsToTarget]) -> npt.NDArray[np.float64]:
     """Return each run's score for a log-rank test on the number of rounds needed to reach a target metric value.
 
-    The event is reaching the target, and the score is the run's observed minus its expected number of events.
+    A run has a high score if it reached the target sooner than the other runs.
     """
     rounds, reached = np.array([run.round for run in runs]), np.array([not run.censored for run in runs])
     at_risk = rounds[:, None] >= rounds[reached]  # (runs, events)
+    # In terms of survival analysis, the event is reaching the target. The score is the run's observed number of events
+    # minus its expected number.
     scores: npt.NDArray[np.float64] = reached - (at_risk / at_risk.sum(axis=0)).sum(axis=1)
     return scores
 
@@ -256,13 +260,12 @@ def _compute_log_rank_scores(runs: Sequence[RoundsToTarget]) -> npt.NDArray[np.f
 def _compute_permutation_p_value(scores: npt.NDArray[np.float64], size: int) -> float:
     """Return the two-sided p-value of a permutation test that two groups of runs have the same mean score.
 
-    `scores` has one number per run. The first `size` runs form one group, and the sum of their scores is the test
-    statistic. The p-value is the fraction of all groups of `size` runs whose sum is at least as far from 0.
-
-    All groups are counted for up to `MAX_RUNS_FOR_EXACT_TEST` runs. With more runs, groups are sampled with a fixed
-    seed. A normal approximation would be overconfident with few seeds. The test ignores the pairing by seed, which is
-    conservative if runs of the same seed are positively correlated.
+    `scores` has one number per run. The first `size` runs form one group, and the remaining runs form the other. The
+    p-value is exact for up to `MAX_RUNS_FOR_EXACT_TEST` runs, and estimated by sampling for more runs.
     """
+    # The test statistic is the sum of the first group's scores. The p-value is the fraction of all groups of `size`
+    # runs whose sum is at least as far from 0. A normal approximation would be overconfident with few seeds. The test
+    # ignores the pairing by seed, which is conservative if runs of the same seed are positively correlated.
     extreme = abs(float(scores[:size].sum())) - 1e-9  # Ties must count despite rounding.
     if extreme <= 0:
         return 1.0

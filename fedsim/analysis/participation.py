@@ -64,11 +64,12 @@ def compute_participation_grid(
 ) -> dict[str, Any]:
     """Return the data for a heat map of a run's client participation, with clients as rows and rounds as columns.
 
-    Each cell covers a range of clients and a range of rounds. The result has these entries:
+    Each cell covers a range of clients and a range of rounds. The result is a dict with these keys:
 
     - `share`: the participation rate in each cell.
-    - `clients`, `rounds`: the edges of the ranges, so one more value than there are rows or columns.
-    - `every`: the distance between the rounds that were read, which is 1 if no round was skipped.
+    - `clients`: the client ids at the boundaries of the rows, including both outer boundaries.
+    - `rounds`: the round numbers at the boundaries of the columns, including both outer boundaries.
+    - `every`: 1 if all rounds were read from the database, or k if only every k-th round was read.
     """
     record = read_participants(store, run, num_clients, first, last)
     count = len(record.rounds)
@@ -125,8 +126,7 @@ def summarize_client_participation(store: Store, run: str, num_clients: int, off
 def do_runs_differ_in_participants(first: RunResult, second: RunResult, *, all_replied: bool) -> bool:
     """Return whether two runs had different participants in the rounds that both completed.
 
-    Pass `all_replied=True` if every selected client returned an update. It is then enough to compare the hashes of the
-    two runs' participation schedules.
+    Pass `all_replied=True` if every selected client returned an update. This allows a faster check.
     """
     first_summary, second_summary = first.summary, second.summary
     last = min(first_summary.get("rounds", 0), second_summary.get("rounds", 0))
@@ -135,6 +135,7 @@ def do_runs_differ_in_participants(first: RunResult, second: RunResult, *, all_r
     if first_summary["rounds"] == second_summary["rounds"]:
         if first_summary["schedule_hash"] != second_summary["schedule_hash"]:
             return True
+        # If no client failed to reply, equal hashes of the selected clients imply equal participants.
         if all_replied:
             return False
     sizes = [read_rounds_csv(run.folder)["cohort_size"][:last].tolist() for run in (first, second)]

@@ -138,11 +138,11 @@ CLIENT_SCORE_PLOTS = (
 def build_client_score_plots(runs: Mapping[str, Sequence[ClientScores]]) -> list[MetricSubplot]:
     """Return plots of how a final metric, such as accuracy, varies across the clients.
 
-    The x axes are the client's percentile, its participation probability, and the rounds since it last took part.
+    `runs` maps each strategy's label to its per-client scores, one set of scores per seed. The scores are plotted
+    against the client's percentile, its participation probability, and the rounds since it last took part.
 
-    `runs` holds the scores of each seed, by strategy label. If there are several strategies, each gets one curve. That
-    curve shows the personalized models if the strategy has any, and otherwise the global model. A single strategy gets
-    one curve for each kind of model.
+    Each strategy gets one curve. The curve shows the strategy's personalized models if it has any, and otherwise its
+    global model. If there is only one strategy, the personalized and the global model each get a curve.
     """
     metric = next((seeds[0].metric for seeds in runs.values() if seeds), None)
     matching = {label: [scores for scores in seeds if scores.metric == metric] for label, seeds in runs.items()}

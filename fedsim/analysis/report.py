@@ -327,7 +327,7 @@ class Report:
 
     @cached_property
     def provenance_table(self) -> TextTable:
-        """A table of all runs, with the hashes of their scenario, participation schedule and final parameters."""
+        """A table of all runs, with hashes of each run's scenario, selected clients and final model parameters."""
         rows = []
         for row in sorted(self.rows, key=lambda row: row.started):
             hashes = [str(row.summary.get(key) or "")[:16] for key in ("schedule_hash", "params_sha256")]

@@ -161,24 +161,22 @@ def _flatten_yaml(scenario: str) -> dict[str, str]:
 
 @dataclass
 class _YamlNestingLevel:
-    """One nesting level (a mapping or a list) on the stack of the parser that flattens YAML to dotted keys.
+    """A YAML mapping or list that is being parsed, while a YAML text is flattened to keys like `strategy.beta`."""
 
-    `path` is the level's dotted key, such as `strategy.correction`. `path` is None if this mapping or list is used as a
-    key, which YAML allows.
-    """
-
+    # The dotted key of this mapping or list, such as `strategy.correction`. It is None if the mapping or list is itself
+    # used as a key, which YAML allows.
     path: str | None
     mapping: bool
     count: int = 0
     key: str | None = None
 
     def next_item_path(self, scalar: str | None) -> str | None:
-        """Return the dotted key, such as `strategy.beta`, of the next item that is parsed in a YAML mapping or list.
+        """Return the dotted key, such as `strategy.beta`, of the next value that is parsed in a YAML mapping or list.
 
-        The result is None if the next item is a key and not a value. It is also None if the item's key is too long, or
-        is itself a list or mapping.
+        Return None if the next parsed item is not a value with a usable key.
         """
         self.count += 1
+        # Keys and values alternate in a mapping. A key is unusable if it is too long, or is a list or mapping.
         if self.mapping and self.count % 2:
             self.key = scalar if scalar is not None and len(scalar) <= MAX_KEY_LENGTH else None
             return None

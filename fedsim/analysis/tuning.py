@@ -49,7 +49,8 @@ class GridSearchResults:
     Attributes
     ----------
     metric : the metric that was optimized.
-    validation_fraction : the fraction of the training data that was held out. None if the exact objective is known.
+    validation_fraction : the fraction of the training data that was held out for scoring. None if no data was held
+        out, because the objective can be computed exactly.
     axes : the candidate values of each tuned key.
     seeds : the seeds of the tuning runs. The comparison uses different ones.
     grid_points : the result of every combination of values, method by method.
@@ -82,7 +83,7 @@ class GridSearchResults:
         return (mean if higher_is_better(self.metric) else -mean) if isfinite(mean) else float("-inf")
 
     def find_hyperparameters_at_grid_edge(self, point: TuningCandidateResult) -> tuple[str, ...]:
-        """Return the hyperparameters for which a grid-search result (`point`) has the smallest or largest value tried.
+        """Return the hyperparameters whose value in one grid-search combination is the smallest or largest value tried.
 
         A better value of such a hyperparameter may lie outside the grid.
         """

@@ -62,12 +62,10 @@ class LazyCommandGroup(click.Group):
 
 
 class _PlainTextHelpCommand(TyperCommand):
-    """A CLI command whose `--help` output is plain text, without Rich formatting.
+    """A CLI command whose `--help` output is plain text, without Rich formatting."""
 
-    The class removes the escaping that Typer adds to brackets. It also restores the help text of positional arguments,
-    which newer versions of Click omit.
-    """
-
+    # For plain help text, this class removes the escaping that Typer adds to brackets. It also restores the help text
+    # of positional arguments, which newer versions of Click omit.
     def invoke(self, ctx: click.Context) -> Any:
         """Run the CLI command, after rejecting path arguments that the operating system cannot accept."""
         problems = []

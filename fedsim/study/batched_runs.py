@@ -30,7 +30,10 @@ class JointRunTrainer:
         self._batcher = MultiLaneTrainer()
 
     def run_all(self, queue: deque[tuple[int, Suspendable[RunResult]]], budget_bytes: int) -> int:
-        """Train as many queued runs together as fit in the RAM budget, to their end. Return their RAM use in bytes."""
+        """Take as many runs from the queue as fit in RAM, and train them together until all have ended.
+
+        Returns the number of bytes of RAM that these runs used.
+        """
         footprints: dict[int, int] = {}
         try:
             while queue and sum(footprints.values()) < budget_bytes:

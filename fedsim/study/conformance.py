@@ -78,8 +78,12 @@ TRAINING_TEST_SCENARIO: dict[str, Any] = {
 class ConformanceCheckOutcome:
     """The result of one conformance check that `fedsim check` ran on a strategy or another component.
 
-    `law` is the check's name, and `says` is the property that it tests. `outcome` is "holds", "fails" or "does not
-    apply", and `seen` describes what the check observed.
+    Attributes
+    ----------
+    law : the name of the check.
+    says : a description of the property that the check tests.
+    outcome : "holds", "fails" or "does not apply".
+    seen : a description of what the check observed.
     """
 
     law: str
@@ -90,7 +94,7 @@ class ConformanceCheckOutcome:
 
 @dataclass(frozen=True)
 class ConformanceReport:
-    """The result of `fedsim check`: the checked component (`what`), its kind, and the outcome of each check."""
+    """The result of `fedsim check`: the name and kind of the tested component, and the outcome of each check."""
 
     what: str
     kind: str
@@ -128,7 +132,10 @@ def check(text: str, folder: str | None = None) -> ConformanceReport:
 def _find_plugin_and_conformance_checks(
     name: str, options: Mapping[str, Any], folder: str
 ) -> tuple[str, Any, Sequence[Check]]:
-    """Return the kind, the object and the conformance checks for a name given to `fedsim check`, such as a strategy."""
+    """Look up the component, such as a strategy or codec, that the user asked `fedsim check` to test.
+
+    Returns the kind of component, the object to test, and the conformance checks that apply to it.
+    """
     extension_point = _find_plugin_category(name, folder)
     if isinstance(extension_point, PluginRef):
         return "Flower strategy", _make_flower_strategy_factory(extension_point, options), FLOWER_CHECKS
@@ -169,9 +176,9 @@ def _find_plugin_and_conformance_checks(
 
 
 def _find_plugin_category(name: str, folder: str) -> ExtensionPoint | PluginRef:
-    """Return the plugin category (strategy, codec, ...) of a name given to `fedsim check`.
+    """Return which kind of plugin, such as a strategy or a codec, the user asked `fedsim check` to test.
 
-    For a Flower strategy, return the parsed plugin reference, such as `./file.py:Name`, instead.
+    Flower strategies have no plugin category in fedsim. For them, the result is a reference to the strategy's class.
     """
     known: dict[str, ExtensionPoint] = dict.fromkeys(participation.get_catalog(), PROCESSES)
     known |= dict.fromkeys((*strategies.get_catalog(), *corrections.get_catalog()), RULES)
@@ -238,10 +245,11 @@ def _make_flower_strategy_factory(plugin_ref: PluginRef, options: Mapping[str, A
 
 
 def _build_test_scenario(mapping: Mapping[str, Any], folder: str) -> Scenario:
-    """Build and validate a scenario for the conformance checks. Errors point to the command line, not to a file."""
+    """Build and validate the small scenario in which `fedsim check` tests a strategy or another component."""
     try:
         return from_dict(mapping, folder=folder)
     except ScenarioError as error:
+        # The scenario has no file, and its invalid values come from the command line, so errors name the command.
         problems = [replace(problem, file="check", line=1, column=1) for problem in error.problems]
         raise (ScenarioError(problems) if problems else error) from None
 

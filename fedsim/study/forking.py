@@ -34,10 +34,14 @@ _servers: dict[int, ForkServer] = {}
 
 
 def count_worker_processes(requested: int | None, rounds: int, *, trains_in_process: bool) -> int:
-    """Return the number of worker processes for a study whose runs have `rounds` rounds in total.
+    """Return how many worker processes should execute the runs of a comparison or sweep.
 
-    `requested` is the number of processes that the user asked for, or None. Pass `trains_in_process=False` if each run
-    starts its own processes to train clients. By default, such runs are executed one at a time.
+    Parameters
+    ----------
+    requested : the number of processes that the user asked for. If it is None, fedsim chooses the number.
+    rounds : the total number of rounds of all runs.
+    trains_in_process : False if each run starts its own processes to train clients. fedsim then chooses to execute one
+        run at a time.
     """
     if requested is not None:
         return requested
@@ -67,8 +71,8 @@ def _stop_fork_server() -> None:
 def prestart_fork_server(seeds: str, requested: int | None) -> Iterator[None]:
     """Start the helper process that forks a study's workers, so that it is ready by the time the scenario has loaded.
 
-    The helper (the fork server) starts only if there are enough seeds to need workers. If the scenario is invalid, the
-    helper is stopped at once, because it would keep the command's output pipes open.
+    The helper starts only if the study has enough seeds to need workers. It is stopped if the `with` block raises an
+    exception, for example because the scenario is invalid.
     """
     early = os.getpid() not in _servers and seeds.isdecimal() and int(seeds) >= MIN_SEEDS_FOR_PRESTART
     if early and count_worker_processes(requested, MIN_ROUNDS_FOR_WORKERS, trains_in_process=True) > 1:
@@ -77,18 +81,21 @@ def prestart_fork_server(seeds: str, requested: int | None) -> Iterator[None]:
         yield
     except BaseException:
         if early:
+            # A running fork server would keep the command's output pipes open.
             _stop_fork_server()
         raise
 
 
 class WorkerProcess:
-    """A child process that executes runs of a comparison or sweep by calling `main` with a pipe to its parent.
+    """A child process that executes runs of a comparison or sweep.
 
-    The child gets the parent's environment variables, working directory and `sys.path`. It starts with SIGTERM blocked.
-    If the parent dies, the child sends itself SIGTERM and exits within `grace_s` seconds.
+    The child calls the given function `main`, and passes it a pipe to the parent process. It inherits the parent's
+    environment variables, working directory and `sys.path`. If the parent dies, the child exits within `grace_s`
+    seconds.
     """
 
     def __init__(self, main: Callable[[Connection], int | None], name: str, grace_s: float) -> None:
+        # The child starts with SIGTERM blocked. If the parent dies, the child sends itself SIGTERM.
         self._server = start_fork_server()
         self.pid, self.connection, self._lifeline = self._server.fork(f"{__name__}:_run_worker")
         self._exit_code: int | None = None

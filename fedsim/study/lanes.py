@@ -37,8 +37,8 @@ def compute_batch_compatibility_key(scenario: Scenario) -> Hashable:
     """Return a key that is equal for runs that can train in one batch, or None if the run cannot be batched.
 
     Runs in one batch may differ in strategy, seed, participation and learning rate. They must have the same data,
-    model, task and device, and the same other settings of local training. GPU runs are batched only with
-    `engine.deterministic: false`.
+    model, loss, metrics and device, and all other settings of local training must match. Runs on a GPU are batched only
+    with `engine.deterministic: false`.
     """
     work, task = scenario.client, scenario.task
     if (

@@ -33,9 +33,10 @@ def add_personalization_variants(
     methods: str | Iterable[str],
     overrides: Sequence[str | tuple[str, Any]],
 ) -> tuple[StrategySpecs | None, list[str | tuple[str, Any]]]:
-    """Add personalization methods and two baselines to the strategies of a comparison.
+    """Add personalization methods to a comparison, with local-only training and fine-tuning as baselines.
 
-    Returns the extended list and the scenario overrides, which turn on per-client evaluation if it is off.
+    Returns the extended list of strategies, and the extended list of scenario overrides. The overrides turn on
+    per-client evaluation, which is needed to compare personalized models.
 
     Raises
     ------

@@ -138,21 +138,22 @@ def phase(
 ) -> PhaseMap:
     """Find the strategy with the smallest update error in each setting of a 2-D grid.
 
-    Where neighboring settings have different best strategies, both are trained to test the prediction.
+    The error is measured against the update under full participation, and predicts which strategy trains best. Where
+    neighboring settings have different best strategies, both strategies are trained to test this prediction.
 
     Parameters
     ----------
     scenario : the base scenario, with the strategies under `compare:`.
     x, y : the two axes.
     seeds : at least two seeds.
-    updates : the error is that of the mean of this many updates. None means the run's number of rounds.
+    updates : how many updates are averaged before the error is measured. None means the run's number of rounds.
     probes : how many times bias and variance are estimated during each run.
-    trials : the maximum number of border pairs to test by training. None tests all.
+    trials : the maximum number of predictions to test by training. None tests all.
     out, parallel, lanes, overwrite, signals, on_progress : the execution options, as in `compare`.
 
     Raises
     ------
-    ScenarioError : a setting is invalid, or a strategy cannot be probed. This is raised before any run starts.
+    ScenarioError : a setting is invalid, or a strategy's bias and variance cannot be estimated. No run has started.
     Stopped : the study was interrupted. The same call reuses the finished runs.
     """
     if len(seeds) < 2:
@@ -205,7 +206,7 @@ def _build_grid_cell_scenarios(
 ) -> dict[tuple[int, int], Scenario]:
     """Return a scenario for each cell in a 2-D grid of settings, with bias and variance estimation turned on.
 
-    Raises ScenarioError with the first problem of each invalid scenario key.
+    Raises ScenarioError if a cell's settings are invalid. Each invalid key is reported once, not once per cell.
     """
     family = [serialize_config_value(rule) for rule in rules]
     scenarios: dict[tuple[int, int], Scenario] = {}
@@ -263,10 +264,11 @@ def _label_strategies_by_differing_option(rules: Mapping[str, Any]) -> dict[str,
 
 
 def _attribute_error_to_cli_options(error: ScenarioError, names: Mapping[str, str]) -> ScenarioError:
-    """Rewrite a validation error so that it names the `fedsim phase` option at fault, such as `--family`.
+    """Rewrite a validation error so that it names the option of `fedsim phase` that caused it.
 
-    Each message of the error starts with the location of the invalid value. `names` maps a prefix of that location to
-    the command-line option to show instead. If the option ends in `=`, the rest of the location is appended to it.
+    fedsim turns these options into scenario overrides before validation, so the original error names an override that
+    the user never typed. `names` maps the start of each override, such as `--set compare=`, to the option to show
+    instead, such as `--family`.
     """
     if not error.problems:
         return ScenarioError(str(error).replace("--strategies", "--family", 1))
@@ -274,6 +276,7 @@ def _attribute_error_to_cli_options(error: ScenarioError, names: Mapping[str, st
     def option_name(file: str) -> str:
         for before, name in names.items():
             if file.startswith(before):
+                # An option that ends in `=` is followed by the value from the override.
                 return f"{name}{file.removeprefix(before)}" if name.endswith("=") else name
         return file
 
@@ -288,7 +291,8 @@ def _read_update_bias_and_variance(
 ) -> dict[str, UpdateBiasAndVariance]:
     """Return the squared bias and the variance of each strategy's update in one cell of a grid of settings.
 
-    The values are relative to the full-participation update. Closed-form values are used where they exist.
+    Both are divided by the squared norm of the update under full participation. They are exact if the run recorded
+    exact values, and Monte Carlo estimates otherwise.
     """
     bias2, variance = (np.full((len(tags), len(runs)), np.nan) for _ in range(2))
     for seed, run in enumerate(runs):
@@ -337,9 +341,10 @@ def _train_to_confirm_best_strategies(
     rules: Mapping[str, Any],
     seeds: Sequence[int],
 ) -> tuple[list[PredictedWinnerTest], list[RunResult]]:
-    """Test the predicted best strategy by training, in the grid cells whose neighbor has a different best strategy.
+    """Train models to test the predictions of a phase map, in cells where the predicted best strategy changes.
 
-    Each such cell runs both strategies, and a reference with full participation.
+    Each such cell trains three models per seed: one with its own best strategy, one with the neighboring cell's best
+    strategy, and a reference model with full participation.
     """
     plan: dict[str, PlannedRun] = {}
 
@@ -379,7 +384,7 @@ def _train_to_confirm_best_strategies(
 def _list_trainable_array_names(setting: Scenario) -> frozenset[str] | None:
     """Return the names of a custom model's trainable parameters and buffers.
 
-    The result is None for a built-in model, which means that all its arrays count.
+    Return None for a built-in model. The caller then uses all of the model's tensors.
     """
     if not setting.model.is_custom_module:
         return None

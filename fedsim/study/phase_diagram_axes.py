@@ -113,10 +113,10 @@ def _parse_axis_range(option: str, key: str, text: str, count: int) -> PhaseDiag
 
 
 def restore_fractional_axis_values(axis: PhaseDiagramAxis, scenario: Scenario) -> PhaseDiagramAxis:
-    """Restore fractional values on a grid axis that was rounded to integers, if its hyperparameter accepts fractions.
+    """Undo the rounding of a hyperparameter's values on a grid axis, if the hyperparameter accepts fractions.
 
-    The parser rounds the values of any range with integer ends, such as `0..1`, because it does not know the
-    hyperparameter's type.
+    A range with integer ends, such as `0..1`, is first rounded to integers, because the hyperparameter's type is not
+    yet known when the command line is parsed.
     """
     between = next((value for value in axis.unrounded_values if not value.is_integer()), None)
     if between is None or not is_scenario_valid_with_value(scenario, axis.key, between):

@@ -59,9 +59,10 @@ def find_paper_reproduction_card(name_or_path: str) -> Path:
 
 
 def load_paper_reproduction_card(name_or_path: str, overrides: Overrides = (), *, quick: bool = False) -> Scenario:
-    """Load the scenario of a paper reproduction (card), or its short version for `--quick`, and apply overrides.
+    """Load the scenario that reproduces a paper's experiment (a card), and apply overrides.
 
-    Both versions are validated. In a built-in card, relative input paths start at the working directory.
+    A card has a full version and a short version, and `quick` selects the short one. Both versions are always
+    validated. A card that comes with fedsim looks for its data files relative to the working directory.
 
     Raises
     ------
@@ -115,7 +116,8 @@ def read_card_section(path: Path) -> tuple[Card | None, str]:
 def _find_invalid_claim_references(scenario: Scenario, is_shortened: bool) -> Iterator[Problem]:
     """Yield an error for each paper claim that refers to a strategy or round that the experiment does not evaluate.
 
-    A run that `--quick` or `--set rounds=...` has shortened may end before a claim's round. That claim is undecided.
+    `is_shortened` means that the user reduced the number of rounds, for example with `--quick`. A claim about a round
+    after the end of the run is then not an error. It is later reported as undecided.
     """
     card, entries = _get_scenario_card(scenario), get_compared_methods_by_label(scenario)
 
@@ -148,9 +150,10 @@ def _find_invalid_claim_references(scenario: Scenario, is_shortened: bool) -> It
 
 
 def _is_metric_measured_in_round(scenario: Scenario, metric: str, round: int) -> bool:
-    """Return whether a scenario's evaluation schedule provides a value of `metric` in the given round.
+    """Return whether a run of the scenario will record a value of `metric` in the given round.
 
-    The result is always True for metrics that do not come from evaluating the model.
+    Metrics such as test accuracy exist only in rounds in which the model is evaluated. Metrics that need no evaluation
+    are assumed to exist in every round.
     """
     is_per_client = metric.startswith(("client_", "personal_", "last_seen_")) and "client_updates" not in metric
     needs_evaluation = metric in MAIN_METRICS or metric.startswith("test_") or is_per_client
@@ -248,7 +251,8 @@ def _read_previous_running_hours(folder: Path) -> float:
 def hash_data_by_seed(scenario: Scenario, comparison: Comparison) -> dict[str, str]:
     """Return the SHA-256 hash of an experiment's dataset for each seed.
 
-    A compared method that uses different data has its own entries, with the key "LABEL SEED".
+    The keys of the result are the seeds. A compared method that uses a different dataset gets its own hashes. Their
+    keys join the method's label and the seed, as in "fedavg 3".
     """
     with_own_data = {
         label: entry.scenario

@@ -189,7 +189,7 @@ def _summarize_async_update_arrivals(experiment: Experiment) -> AsyncScheduleSum
 
 
 def _list_async_training_ram_needs(experiment: Experiment) -> Iterator[ResourceRequirement]:
-    """Yield the memory that an asynchronous run needs for the client jobs that are still in progress."""
+    """Yield the RAM that an asynchronous run needs for clients whose updates have not yet reached the server."""
     if experiment.scenario.buffered_server is None:
         return
     summary, layout = _summarize_async_update_arrivals(experiment), experiment.trainer.layout
@@ -204,7 +204,7 @@ def _list_async_training_ram_needs(experiment: Experiment) -> Iterator[ResourceR
 
 
 def list_memory_and_disk_needs(experiment: Experiment, cohorts: CohortSizeEstimate) -> Iterator[ResourceRequirement]:
-    """Yield the memory and disk space that a run needs in addition to its loaded data, model and process."""
+    """Yield the RAM and disk space that a run will need, beyond what its data, model and process already use."""
     scenario, population = experiment.scenario, experiment.population
     size, nodes, data = experiment.trainer.layout.size, experiment.num_nodes, experiment.data.nbytes
     rule, need = scenario.strategy, estimate_client_state_size(experiment, Path.cwd())

@@ -86,13 +86,8 @@ SHUTDOWN_TIMEOUT_S = 30.0
 class PlannedRun:
     """One run of a comparison or sweep before it starts: its label, its scenario, and the hashes of its input files.
 
-    A study executes many runs in parallel, so a run avoids starting processes of its own. In these cases it trains
-    directly in the study's worker process:
-
-    - with `engine.kind: auto`;
-    - on a GPU of this machine, unless the scenario sets the hosts or their share of a GPU. The worker is then the host
-      of all its runs, and starts CUDA and uploads the data only once;
-    - on the Ray cluster at `cluster_address`, unless the scenario sets the hosts or their resources.
+    A study already executes many runs in parallel. Where the scenario allows it, each run is therefore set up to train
+    in a single process, instead of starting worker processes of its own.
     """
 
     label: str
@@ -100,6 +95,10 @@ class PlannedRun:
     inputs: tuple[HashedInputFile, ...]
     cluster_address: str | None = field(init=False, default=None)
 
+    # A run trains directly in the study's worker process in three cases. (1) It has `engine.kind: auto`. (2) It uses a
+    # GPU of this machine, and sets neither the hosts nor their share of a GPU. The worker then starts CUDA and uploads
+    # the data only once for all its runs. (3) It runs on the Ray cluster at `cluster_address`, and sets neither the
+    # hosts nor their resources.
     def __post_init__(self) -> None:
         engine = self.scenario.engine
         if isinstance(engine, AutoEngine):
@@ -162,7 +161,7 @@ class ExecutableRun:
 
     @classmethod
     def from_planned_run(cls, planned: PlannedRun, folder: Path, *, overwrite: bool) -> ExecutableRun:
-        """Return the job that executes a planned run of a comparison or sweep in `folder`."""
+        """Make a planned run of a comparison or sweep ready to execute, by assigning it the output folder `folder`."""
         return cls(planned.scenario, folder, planned.inputs, overwrite, planned.cluster_address)
 
 
@@ -205,12 +204,16 @@ def lock_study_folder(
 ) -> AbstractContextManager[Path]:
     """Create or reopen the output folder of a comparison or sweep, and lock it against other processes.
 
-    The folder is `out`, or by default `runs/<prefix>-<hash>`. The hash covers the settings of the planned runs in
-    `plan`. It ignores the content of input files, so the folder stays the same when the data changes.
-
-    If an earlier fedsim release ran the same study, its folder is reused. A hyperparameter search does not know all its
-    runs in advance, so it passes its first runs as `initial_runs` to find that folder.
+    Parameters
+    ----------
+    out : the output folder. If it is None, the folder is `runs/<prefix>-<hash of the runs' settings>`, or the folder in
+        which an earlier fedsim release ran the same study.
+    prefix : the start of the default folder's name.
+    plan : the runs of the study.
+    initial_runs : the first runs of a hyperparameter search, which does not know all its runs in advance. They are used
+        to recognize a folder from an earlier release.
     """
+    # The hash ignores the content of input files, so the folder stays the same when the data changes.
     keys = " ".join(compute_run_hash(planned.scenario) for planned in plan)
     name = f"{prefix}-{sha256(keys.encode()).hexdigest()[:8]}"
     if out is None and not Path("runs", name).exists():
@@ -222,7 +225,7 @@ def lock_study_folder(
 def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
     """Return the output folder of each planned run, named after the run's label and a hash of its settings.
 
-    A run that an earlier release stored under another hash keeps its folder.
+    Older fedsim releases named these folders differently. If such a folder holds the same run, it is reused.
     """
     folders: list[Path] = []
     for run in plan:
@@ -285,8 +288,8 @@ def split_finished_and_pending_runs(
 ) -> tuple[dict[int, RunResult], JobsByIndex]:
     """Split a study's planned runs into those that already finished in the folder `parent` and those still to run.
 
-    Returns two dicts: the results of the finished runs, and the jobs that execute the pending runs. Both are keyed by
-    the run's index in `plan`. With `overwrite`, no run counts as finished.
+    Returns two dicts: the results of the finished runs, and the pending runs, ready to execute. Both are keyed by the
+    run's index in the list `plan`. If `overwrite` is True, all runs are pending.
     """
     finished, jobs = {}, {}
     for index, (folder, planned) in enumerate(zip(choose_run_folders(parent, plan), plan, strict=True)):
@@ -314,9 +317,10 @@ def _check_frozen_weights_unchanged(folder: Path, stored: FrozenWeightsHash, pla
 
 
 def explain_why_runs_are_repeated(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
-    """Explain for each planned run why it must be trained again, although a run with the same settings is saved.
+    """Return, for each planned run, the reason why an earlier run with the same settings cannot be reused.
 
-    A typical reason is a changed input file. The explanation is an empty string if there is no such reason.
+    A typical reason is that an input file has changed. The reason is an empty string if there is no earlier run, or if
+    the earlier run can be reused.
     """
     if not any(
         run.inputs or list_plugins_without_source_file(run.scenario) or describe_numerical_fixes(run.scenario, 1)
@@ -461,9 +465,10 @@ class SequentialScenarioRunner:
         )
 
     def run_job(self, job: ExecutableRun) -> Suspendable[RunResult]:
-        """Execute one run of a study, as a generator that pauses before each round so that runs can be batched.
+        """Execute one run of a study, as a generator that pauses before each round's local training.
 
-        If an unexpected exception occurs, its traceback is printed and the run is reported as failed.
+        The pauses let the caller train the clients of several runs in one batch. If an unexpected exception occurs, its
+        traceback is printed and the run is reported as failed.
         """
         try:
             return (
@@ -565,9 +570,9 @@ def _saved_run_used_same_python_plugins(folder: Path, scenario: Scenario) -> boo
 def with_shared_results_database(scenario: Scenario, folder: Path) -> Scenario:
     """Return a copy of a scenario that logs its metrics to the same results database as standalone runs do.
 
-    The scenario belongs to one run of a comparison or sweep (a study), with the run folder `folder`. The shared
-    database is next to the study's folder. The scenario is returned unchanged if it already names a database, or if the
-    study's folder contains a database.
+    This is used for the runs of a comparison or sweep. For example, a run whose `folder` is `runs/my-sweep/run1` logs
+    to `runs/fedsim.db`. The scenario is returned unchanged if it already names a database, or if the comparison or
+    sweep has a database in its own folder.
     """
     parent = folder.absolute().parent
     if scenario.metrics.store is not None or (parent / DATABASE_FILE).exists():

@@ -22,10 +22,7 @@ UNHASHED_SECTIONS = STUDY_SECTIONS | {"name", "metrics", "folder"}
 
 
 class PlannedRunProtocol(Protocol):
-    """The attributes that a planned run must have so that fedsim can search for an identical saved run.
-
-    The search finds runs that an older fedsim release saved under a different folder name.
-    """
+    """The attributes of a planned run that fedsim needs to find an identical run saved by an older release."""
 
     @property
     def label(self) -> str:
@@ -117,7 +114,7 @@ def list_stored_runs(parent: Path) -> list[StoredRun]:
 
 
 def sort_stored_runs_by_label_match(stored: Sequence[StoredRun], planned: PlannedRunProtocol) -> list[StoredRun]:
-    """Sort stored runs so that those with a planned run's label come first. They are the most likely to match it."""
+    """Sort saved runs so that those with the same label as `planned` come first, as the likeliest ones to reuse."""
     return sorted(stored, key=lambda run: not run.folder_name_starts_with_label(planned))
 
 

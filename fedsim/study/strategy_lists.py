@@ -141,11 +141,12 @@ def _reject_unknown_strategy(name: str, options: Iterable[str]) -> None:
 
 
 def _build_compare_section_override(strategies: StrategySpecs) -> str | tuple[str, Any]:
-    """Return the scenario override that sets `compare:` to the strategies. Python objects are passed unchanged."""
+    """Return a scenario override that puts the given strategies in the scenario's `compare:` section."""
     blocks = _to_strategy_list(strategies)
     try:
         return format_strategies_as_override(blocks)
     except TypeError:
+        # Python objects cannot be written as text, so they are passed unchanged.
         entries: list[Any] = []
         for strategy in blocks:
             entries += (
@@ -161,9 +162,15 @@ def attribute_errors_to_cli_options(
 ) -> ScenarioError:
     """Rewrite a validation error so that it names the command-line option at fault: `--strategies` or `--variant`.
 
-    These options are validated as one scenario override, `compare=[...]`, which is passed as `compare_override`. That
-    override lists the entries of `strategies`, with the variants last. `number` is the position of that override in the
-    list of all overrides, where the first position is 1.
+    fedsim merges both options into one scenario override, `compare=[...]`. The original error therefore names an
+    override that the user never typed.
+
+    Parameters
+    ----------
+    error : the error to rewrite.
+    number : the position of the merged override among all overrides. The first position is 1.
+    compare_override : the merged override.
+    strategies : the strategies from `--strategies`, followed by the variants from `--variant`.
     """
     if not error.problems:
         return error
@@ -277,9 +284,8 @@ def load_scenario_with_strategies(
 def build_strategy_label(rule: Any, without: Container[str] = ()) -> str:
     """Return a strategy's label for tables and plots: its name, followed by the options that the user changed.
 
-    An option counts as changed if it differs from the default, or from the value that the strategy's name implies.
-
-    The options named in `without` are left out of the label.
+    An option is left out if it has its default value, if the strategy's name already implies its value, or if it is
+    listed in the argument `without`.
 
     >>> from fedsim.strategies.fedstale import FedStale
     >>> from fedsim.strategies.corrections.scaffold import Scaffold
@@ -309,10 +315,10 @@ def _list_non_default_options(rule: Any) -> Iterator[tuple[str, Any]]:
 
 
 def get_compared_methods_by_label(scenario: Scenario, tuned: Container[str] = ()) -> dict[str, Any]:
-    """Return the strategies and scenario variants to compare, by label, from a scenario's `compare:` section.
+    """Return the strategies and variants in a scenario's `compare:` section, as a dict keyed by their labels.
 
-    Without that section, return only the scenario's own strategy. `tuned` names the hyperparameters that will be tuned,
-    which are left out of that strategy's label.
+    If the scenario has no such section, the dict holds only the scenario's own strategy. Its label then omits the
+    options listed in `tuned`, because hyperparameter tuning will change their values.
 
     Raises ScenarioError if an entry is listed twice.
     """
@@ -342,9 +348,9 @@ def get_compared_methods_by_label(scenario: Scenario, tuned: Container[str] = ()
 
 
 def find_explicitly_set_keys(scenario: Scenario, entries: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
-    """Return the dotted scenario keys that each compared strategy or variant sets explicitly, by label.
+    """Return the scenario keys, such as `strategy.beta`, that each entry of the `compare:` section sets explicitly.
 
-    If the scenario has no `compare:` section, the result lists no keys for the scenario's single strategy.
+    The result maps each entry's label to its keys. A scenario without that section has one entry, with no keys.
     """
     if scenario.compare is None and not any(isinstance(entry, Variant) for entry in entries.values()):
         return dict.fromkeys(entries, ())

@@ -115,9 +115,10 @@ class Sweep:
         return rows
 
     def get_trial_status(self, trial: int) -> str:
-        """Return a search trial's status: `finished`, `pruned`, `diverged`, `failed` or `not judged`.
+        """Return the status of one trial of a hyperparameter search.
 
-        The metrics of a pruned trial are not comparable with those of finished trials.
+        The status is `finished`, `pruned`, `diverged`, `failed`, or `not judged` if the trial has no score yet. A
+        pruned trial was stopped early, so its metrics are not comparable with those of finished trials.
         """
         score = None if self.scorer is None else self.scorer.trials.get(trial)
         return "not judged" if score is None else score.status
@@ -262,15 +263,13 @@ def _yield_all_grid_runs(grid: list[ProposedRun]) -> TrialGenerator:
 def _expand_hyperparameter_grid(
     base: Scenario, source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overrides: Overrides
 ) -> list[ProposedRun]:
-    """Return the swept values and the scenario for every combination in a sweep's grid.
-
-    A run's name includes its values except the seed, so that plots distinguish the settings and average over seeds.
-    """
+    """Return the hyperparameter values and the scenario for every combination in a sweep's grid."""
     if base.sweep is None:
         raise ScenarioError("the scenario has no `sweep:`; write for instance sweep: {seed: [1, 2, 3]}")
     values = [dict(zip(base.sweep, combination, strict=True)) for combination in product(*base.sweep.values())]
     grid = []
     for combination, scenario in zip(values, expand_sweep(source, overrides), strict=True):
+        # A run's name includes its values except the seed, so that plots distinguish settings and average over seeds.
         others = {key: value for key, value in combination.items() if key not in ("seed", "name")}
         name = f"{scenario.name}: {format_settings(others)}"[:200] if others else scenario.name
         grid.append((combination, replace(scenario, name=name)))

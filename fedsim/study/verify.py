@@ -181,10 +181,10 @@ def _rerun_rounds_and_compare(
 def _find_saved_run_states(
     folder: Path, scenario: Scenario, run: str, hash: str, summary: Mapping[str, Any], checkpoint_errors: list[str]
 ) -> list[SavedRunState]:
-    """Return the points at which a run's state is available, in order: its start, its checkpoints and its end.
+    """Return the states from which a run can be repeated or compared: its start, its checkpoints and its end.
 
-    A checkpoint of the last round is merged with the end. An invalid checkpoint is skipped, and its error is appended
-    to `checkpoint_errors`.
+    The states are ordered by round. An invalid checkpoint is skipped, and its error message is appended to the list
+    `checkpoint_errors`.
     """
     states = {0: SavedRunState(0)}
     if summary.get("params_sha256") and summary.get("rounds"):
@@ -195,6 +195,7 @@ def _find_saved_run_states(
         except NoCheckpointError as error:
             checkpoint_errors.append(str(error))
             continue
+        # A checkpoint of the last round and the end of the run become one state.
         digest = states[saved.round].params_sha256 if saved.round in states else None
         states[saved.round] = SavedRunState(saved.round, saved, digest)
     return [states[round] for round in sorted(states)]

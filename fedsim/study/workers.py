@@ -54,15 +54,19 @@ def run_in_workers(
     preload: Sequence[str] = (),
     gpus: Sequence[str] = (),
 ) -> None:
-    """Execute groups of training runs in `parallel` worker processes.
+    """Execute groups of training runs in worker processes.
 
     The runs of a group train together in one worker. If that worker dies, its unfinished runs are retried one by one,
     so that only the run that caused the crash fails.
 
-    `on_result` is called with each run's index and result. `preload` lists modules that the main process imports while
-    it waits. `gpus` are values of CUDA_VISIBLE_DEVICES, which are assigned to the workers in turn.
-
-    After Ctrl-C or SIGTERM, the function waits for all workers to end and then raises Stopped.
+    Parameters
+    ----------
+    groups : the groups of runs. Each group maps a run's index to the run.
+    parallel : the number of worker processes.
+    signals : the handler for Ctrl-C and SIGTERM. After such a signal, all workers end and Stopped is raised.
+    on_result : called with each run's index and result.
+    preload : modules to import for later use while this process waits for the workers.
+    gpus : values of CUDA_VISIBLE_DEVICES, which are assigned to the workers in turn.
     """
     hosts = estimate_max_worker_processes([job.scenario for group in groups for job in group.values()])
     count = min(parallel, len(groups))
@@ -110,9 +114,9 @@ def run_study_jobs(
     parallel : the number of worker processes. None uses up to all cores.
     lanes : whether compatible runs may train their clients in shared batches.
     signals : the interrupt handler.
-    on_result : called with each job's index and result.
-    allow_in_process : whether to use this process if only one is needed. Runs with Python objects that have no source
-        file always run in this process.
+    on_result : called with each run's index and result.
+    allow_in_process : whether to execute the runs in this process if one worker would be enough. A scenario that holds
+        Python objects without a source file, such as a class defined in a notebook, always runs in this process.
     preload : modules that this process imports for later use while the workers run.
     on_progress : the callback for progress messages.
     """
@@ -170,13 +174,15 @@ def validate_runs_in_worker(
     signals: StopSignals,
     preload: Sequence[str] = (),
 ) -> bool:
-    """Return whether the data and model of each planned run can be loaded, by trying it in a worker process.
+    """Check in a worker process that the data and model of each planned run can be loaded.
 
-    The main process thus avoids loading PyTorch and the data. While it waits, it imports the modules in `preload`.
+    Returns True if they can. Returns False if loading failed, or if the check was skipped because the study uses no
+    worker processes. No error is printed, so after False the caller should repeat the check in its own process.
 
-    Returns False without trying if the runs will not use worker processes. Errors are not printed. After a False
-    result, the caller repeats the check itself, because it can report line numbers in the scenario file.
+    `preload` lists modules to import for later use while this process waits for the worker.
     """
+    # Checking in a worker saves the main process from loading PyTorch and the data. Errors are left to the caller,
+    # because only the caller can report line numbers in the scenario file.
     scenarios = [job.scenario for job in jobs.values()]
     is_serial = all(job.cluster_address is None and job.scenario.engine.kind == "serial" for job in jobs.values())
     count = min(
@@ -236,11 +242,7 @@ def _import_modules(modules: Sequence[str], signals: StopSignals) -> None:
 def _is_study_worth_parallelizing(
     jobs: Sequence[ExecutableRun], runner: SequentialScenarioRunner, *, allow_in_process: bool
 ) -> bool:
-    """Return whether a study with few rounds takes long enough to benefit from worker processes on all cores.
-
-    The training time is estimated from the first and the last run with the lowest seed. The data loaded for this stays
-    cached in `runner`, so the study's first run can reuse it.
-    """
+    """Return whether a study with few rounds takes long enough to benefit from worker processes on all cores."""
     is_serial = all(job.scenario.engine.kind == "serial" for job in jobs)
     if not is_serial or len(jobs) == 1 or sum(job.scenario.rounds for job in jobs) >= MIN_ROUNDS_FOR_WORKERS:
         return False
@@ -249,6 +251,8 @@ def _is_study_worth_parallelizing(
     from fedsim.engine.experiment import build_experiment
     from fedsim.engine.run.auto_engine import estimate_training_seconds
 
+    # The training time is estimated from the first and the last run with the lowest seed. The data loaded for this
+    # stays cached in `runner`, so the study's first run can reuse it.
     seed = min(job.scenario.seed for job in jobs)
     first, *others = (job for job in jobs if job.scenario.seed == seed)
     built = (
@@ -303,9 +307,10 @@ class _StudyWorker:
         self.connection = self._process.connection
 
     def collect_results(self) -> tuple[list[tuple[int, RunResult]], JobsByIndex]:
-        """Return the results of the runs that a worker process finished, and the runs to retry singly if it died.
+        """Return the results that a worker process has sent, and the runs that must be retried because it died.
 
-        If the process died while it had a single run, that run fails with the cause of death as its error.
+        If the process died while executing a single run, that run is not retried. It is reported as failed, with the
+        reason for the crash.
         """
         results: list[tuple[int, RunResult]] = []
         try:

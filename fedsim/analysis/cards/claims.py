@@ -100,9 +100,9 @@ def check_rounds_to_target_claim(
 ) -> PaperClaimResult:
     """Test a paper's claim that one method reaches a target value in fewer or more rounds than another.
 
-    If every run reached the target, the paired t-test decides. Otherwise the mean difference in rounds is unknown, and
-    the permutation log-rank test decides. That test applies only if the claim states no margin or ratio. It needs at
-    least four seeds to reach p < 0.05.
+    If every run reached the target, a paired t-test decides. Otherwise a log-rank test decides, because it can handle
+    runs that never reached the target. The log-rank test only tells which method is faster. A claim about how much
+    faster, such as "twice as fast", then stays undecided.
     """
     if not any(run.censored for run in (*rounds, *other_rounds)):
         return _decide_verdict_on_paper_claim(
@@ -114,6 +114,7 @@ def check_rounds_to_target_claim(
     missed_note = f"{missed} run{'s' * (missed > 1)} never reached the target"
     if claim.by or claim.times != 1 or claim.comparison_kind == "within":
         return PaperClaimResult(claim, "undecided", no_difference, f"{missed_note}: the difference cannot be computed")
+    # This is a permutation test, so it needs at least four seeds to reach p < 0.05.
     z, p = log_rank_test(rounds, other_rounds)
     note = f"{missed_note}; log-rank test" + (f", p = {p:.2g}" if isfinite(p) else ": too few runs reached the target")
     if not isfinite(p) or p >= 1 - CONFIDENCE_LEVEL or z == 0:

@@ -112,7 +112,7 @@ class PaperReproductionResult:
 
     @property
     def runs_table(self) -> TextTable:
-        """A table of all runs, with the hashes of their scenario, participation schedule, parameters and data."""
+        """A table of all runs, with hashes of each run's scenario, selected clients, model parameters and data."""
         rows = []
         for entry in self.comparison.entries:
             summary = entry.outcome.summary
@@ -182,10 +182,11 @@ class PaperReproductionResult:
         }
 
     def _collect_participation_hashes(self) -> dict[str, str]:
-        """Return a hash of each run's participation schedule, for the result file (card.json) of a paper reproduction.
+        """Return hashes of which clients were selected in each round, for the result file of a paper reproduction.
 
-        The dict is keyed by seed, since strategies with the same seed share a schedule. A compared variant with
-        different experimental conditions has its own entries, with the key "LABEL SEED".
+        There is one hash per seed, because all strategies see the same clients for the same seed. A method that ran
+        under different conditions, such as other data, gets its own hashes. Their keys join the method's label and the
+        seed, as in "fedavg 3".
         """
         hashes: dict[str, str] = {}
         for entry in self.comparison.entries:

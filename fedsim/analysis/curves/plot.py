@@ -87,7 +87,11 @@ class MetricCurvesFigure:
         return read_metric_curves(self.store, {(row.run, metric): -1 for row in self.rows for metric in wanted})
 
     def _split_runs_by_panel(self) -> Iterator[tuple[str, list[RunGroupingMetadata]]]:
-        """Yield the caption and runs of each subplot: one per value of the `--panels` key, or one with all runs."""
+        """Yield the caption and the runs of each subplot in a figure.
+
+        The option `--panels` names a scenario key, such as `client.lr`, and each value of that key gets its own
+        subplot. Without this option, one subplot shows all runs.
+        """
         ordered = sorted(self.rows, key=lambda row: row.started)
         names = [row.name.removeprefix(f"{self.title}: ") for row in ordered]
         runs = [describe_stored_run(row, name) for name, row in zip(names, ordered, strict=True)]

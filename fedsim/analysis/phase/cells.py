@@ -49,7 +49,10 @@ class UpdateBiasAndVariance:
     variance: Vector
 
     def compute_mse_of_mean_update(self, rounds: int) -> Vector:
-        """Return, for each seed, the squared error of the mean of `rounds` updates: bias^2 + variance / rounds."""
+        """Return, for each seed, the expected squared error of a strategy's update when averaged over several rounds.
+
+        The error is bias^2 + variance / rounds, because averaging reduces the variance but not the bias.
+        """
         return self.bias2 + self.variance / rounds
 
 
@@ -133,8 +136,8 @@ def _exponentiate_log_interval(interval: ConfidenceInterval) -> ConfidenceInterv
 def find_cells_where_winner_changes(cells: Sequence[PhaseDiagramCell]) -> list[tuple[PhaseDiagramCell, str, str]]:
     """Find the cells in a 2-D grid of settings whose best strategy differs from that of a neighboring cell.
 
-    Returns distinct tuples of (cell, its best strategy, the neighbor's best strategy). Cells in which no strategy is
-    significantly best are skipped. A cell's neighbors are the nearest remaining cells in its row and column.
+    Returns tuples of (cell, its best strategy, the neighbor's best strategy), without duplicates. A cell in which no
+    strategy is significantly best is ignored, so the cells on either side of it count as neighbors.
     """
     lines: dict[tuple[str, int], list[PhaseDiagramCell]] = {}
     for cell in sorted(cells, key=lambda cell: (cell.row, cell.column)):

@@ -64,7 +64,7 @@ class PredictedWinnerTest:
 
 @dataclass(frozen=True)
 class WinnerPredictionAccuracy:
-    """How many of `trials` training experiments confirmed the strategy that `fedsim phase` predicted to be best."""
+    """How often training experiments confirmed the strategy that `fedsim phase` predicted to be best."""
 
     confirmed: int
     trials: int
@@ -75,7 +75,8 @@ class WinnerPredictionAccuracy:
     def from_paired_differences(cls, differences: Sequence[ConfidenceInterval]) -> WinnerPredictionAccuracy:
         """Count the training experiments in which the strategy predicted to be best beat its competitor.
 
-        Each experiment gives one paired difference, such as in test loss. A negative mean confirms the prediction.
+        `differences` has one entry per experiment: the predicted strategy's error, such as its test loss, minus the
+        competitor's error. The prediction counts as confirmed if this difference is negative on average over the seeds.
         """
         measured = [difference for difference in differences if difference.count]
         return cls(
@@ -114,7 +115,7 @@ class PhaseMap:
     name, folder : the name of the map and the folder with its files.
     x, y : the axes, each a scenario key with its values.
     strategies, seeds : the labels of the compared strategies, and the seeds.
-    updates : K, the number of updates whose mean is evaluated. None means all updates of a run.
+    updates : how many updates are averaged before the error is measured. None means all updates of a run.
     cells : one cell per pair of values, with x varying fastest.
     trials : the training runs that test the prediction where neighboring cells have different best strategies.
     failed : the runs that failed or diverged.

@@ -137,9 +137,9 @@ def _group_adjacent_cells(cells: Sequence[PhaseDiagramCell]) -> list[list[PhaseD
 
 
 def _mark_cells_with_tested_winner(axes: Axes, phase_map: PhaseMap) -> None:
-    """Mark the cells in a plot of the best strategy per setting where training tested the prediction.
+    """Mark the cells of a phase map in which the predicted best strategy was tested by training.
 
-    A dot means that training confirmed the predicted best strategy, and a cross that it did not.
+    A dot means that training confirmed the prediction, and a cross means that it did not.
     """
     count: dict[tuple[int, int], int] = {}
     for trial in phase_map.trials:

@@ -74,7 +74,7 @@ def figure(
 
 
 def _load_scenario_argument(arguments: list[str]) -> Scenario | None:
-    """Load the scenario file named in the arguments. Return None if the arguments name runs."""
+    """Load the scenario file given to `fedsim figure`. Return None if the user named runs instead of a file."""
     from fedsim.core import ScenarioError
     from fedsim.scenario import load
 

@@ -110,6 +110,7 @@ def _choose_schema_path(path: Path) -> Path:
 
 
 def _quote_for_yaml(name: str) -> str:
-    """Return a name as a YAML string, quoted if necessary. A JSON string is a valid YAML string."""
+    """Return a name as a YAML string, quoted if necessary."""
     plain = name.replace("-", "").replace("_", "")
+    # A JSON string is a valid YAML string.
     return name if plain.isascii() and plain.isalpha() and len(plain) > 5 else json.dumps(name, ensure_ascii=False)

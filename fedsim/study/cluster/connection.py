@@ -8,7 +8,7 @@ from contextvars import ContextVar
 
 
 class _OpenRaySession:
-    """The driver's connection to Ray: the cluster's address, if any, and the ExitStack that closes it."""
+    """A connection to Ray that stays open between runs. It remembers the address of the Ray cluster, if any."""
 
     def __init__(self) -> None:
         self.address: str | None = None

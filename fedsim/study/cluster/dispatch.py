@@ -206,7 +206,7 @@ class _ClusterRunDispatcher:
         self._running[self._task.remote(task)] = group
 
     def _receive_results(self, task: Any) -> Iterator[_RunsInOneRayTask]:
-        """Save the results of the runs that a Ray task returned, and yield the groups of runs that must be retried."""
+        """Save the results that a Ray worker returned for a group of runs, and yield any runs that must be retried."""
         import ray
         from ray.exceptions import RayError, RayTaskError
 

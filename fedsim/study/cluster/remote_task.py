@@ -28,9 +28,9 @@ class RayTaskInput:
 
     Attributes
     ----------
-    jobs : the runs, by their number in the study. Their folders are the final ones on the driver's machine.
+    jobs : the runs, by their index in the study. Each names the folder on the driver's machine that gets its results.
     partial_run_files : the existing files of runs that were interrupted.
-    input_files : the input files of the runs, as returned by `InputFileUploader.upload_and_get_ray_references`.
+    input_files : the SHA-256 digest and the Ray object reference of each input file, by path.
     driver_home : the driver's home folder, which `~` in the scenarios refers to.
     versions : the software versions that the machine must have.
     """

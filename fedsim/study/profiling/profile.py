@@ -75,7 +75,7 @@ class RunTimeProfile:
 
 @dataclass
 class _RoundPhaseTimestamps:
-    """The start time of each phase of one round, and the working and training times that the workers reported."""
+    """The raw timings of one profiled round: when each phase started, and how long each worker was busy and trained."""
 
     times: dict[str, float] = field(default_factory=dict)
     hosts: dict[str, float] = field(default_factory=dict)

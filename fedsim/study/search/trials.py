@@ -201,15 +201,13 @@ def _create_optuna_sampler(kind: str, seed: int) -> optuna.samplers.BaseSampler:
 
 
 def _build_search_space(base: Scenario, search: ParsedHyperparameterSearch) -> dict[str, BaseDistribution]:
-    """Return the Optuna distribution of each hyperparameter in a search.
-
-    For a list of candidate values, Optuna samples an index into the list, because the values can have any type.
-    """
+    """Return the Optuna distribution from which each hyperparameter of a search is sampled."""
     from optuna.distributions import CategoricalDistribution, FloatDistribution, IntDistribution
 
     space: dict[str, BaseDistribution] = {}
     for key, axis in search.search_space.items():
         if not isinstance(axis, SearchRange):
+            # Optuna samples an index into the list of candidate values, because the values can have any type.
             space[key] = CategoricalDistribution(range(len(axis)))
         elif _is_integer_only_key(base, key, axis):
             space[key] = IntDistribution(ceil(axis.low), floor(axis.high), log=axis.log)
@@ -219,10 +217,7 @@ def _build_search_space(base: Scenario, search: ParsedHyperparameterSearch) -> d
 
 
 def _is_integer_only_key(base: Scenario, key: str, axis: SearchRange) -> bool:
-    """Return whether a hyperparameter accepts only integers.
-
-    The test sets the hyperparameter to a fractional value from its search range, and validates the scenario.
-    """
+    """Return whether a hyperparameter accepts only integers, by checking if a fractional value fails validation."""
     return (
         axis.low.is_integer() and axis.high.is_integer() and not is_scenario_valid_with_value(base, key, axis.low + 0.5)
     )
@@ -252,9 +247,10 @@ def _build_trial_runs(
 def _add_pruning_thresholds(
     stop: EarlyStoppingConfig | None, scorer: SearchTrialScorer, last: int
 ) -> EarlyStoppingConfig | None:
-    """Return a search trial's scenario with early-stopping thresholds that end (prune) the trial if it does badly.
+    """Return early-stopping settings with added thresholds that end (prune) a poor trial of a hyperparameter search.
 
-    The thresholds are not added if the scenario already stops on a different metric.
+    Early stopping can monitor only one metric. The settings are therefore returned unchanged if they already monitor a
+    different metric than the search optimizes.
     """
     thresholds = scorer.compute_pruning_thresholds(last)
     if not thresholds or (stop is not None and stop.metric not in (None, scorer.metric)):

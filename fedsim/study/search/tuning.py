@@ -239,8 +239,7 @@ def _are_scenario_keys_equal_or_nested(first: str, second: str) -> bool:
 def _config_lacks_key(config: Any, key: str) -> bool:
     """Return whether a dotted key, such as `strategy.beta`, does not exist in a config object.
 
-    The lookup follows only dataclass fields. If it reaches another kind of value, such as a dict, the rest of the key
-    is assumed to exist.
+    Only the fields of dataclasses are checked. A key inside any other value, such as a dict, is assumed to exist.
     """
     for part in key.split("."):
         if not is_dataclass(config) or isinstance(config, type):
