@@ -250,15 +250,15 @@ def sweep(
     overwrite: bool = False,
     **overrides: Any,
 ) -> Sweep:
-    """Run the grid or the hyperparameter search under a scenario's `sweep:`.
+    """Run the grid of settings or the hyperparameter search that a scenario defines in its `sweep:` section.
 
     Parameters
     ----------
     source : the path of a scenario file, the same content as a mapping, or a `Scenario`.
     out : the folder for all results. The default is `runs/sweep-NAME-HASH`.
     parallel, lanes, overwrite : as in `compare`.
-    overrides : scenario values, as in `run`. If they include objects without a source file, the runs execute one after
-        another in this process.
+    overrides : scenario values, as in `run`. Other processes cannot import an object that has no source file, such as a
+        class defined in a notebook. With such an object, the runs execute one after another in this process.
 
     Returns
     -------
@@ -314,10 +314,11 @@ def phase(
         ("data.partition.alpha=0.05..10").
     family : the strategies to consider, given like `strategies` in `compare`.
     seeds : a number of seeds, starting at the scenario's seed, or the seeds themselves.
-    grid : the number of values in the x and y ranges.
-    updates : the error is that of the mean of this many updates. The default is all rounds of the run.
-    probes : the number of bias and variance probes per run.
-    trials : the number of pairs of cells at region borders to test by training. The default is all.
+    grid : how many values to take from the x range and from the y range, such as "8x8".
+    updates : the number of updates that are averaged before the error is computed. The default is the number of rounds.
+    probes : how many times bias and variance are measured in each run.
+    trials : how many pairs of neighboring cells with different best strategies to check by training. The default is
+        all such pairs.
     out : the folder for all results. The default is `runs/phase-NAME-HASH`.
     parallel, lanes, overwrite : as in `compare`.
     verbose : whether to print progress.
@@ -325,7 +326,7 @@ def phase(
 
     Returns
     -------
-    PhaseMap : the error of each strategy in each cell of the grid, and the results of the border tests.
+    PhaseMap : the error of each strategy in each cell of the grid, and the results of the checks by training.
 
     Raises
     ------
@@ -379,8 +380,8 @@ def resume(
     rounds : the new total number of rounds, to extend the run.
     strict : raise an error instead of a warning if the software or hardware has changed.
     out : with a URL, the run folder to create. The default is `runs/<run id>`.
-    objects : the Python objects that were passed to `run`, under the same keywords. Only objects without a source file
-        are required.
+    objects : the Python objects that were passed to `run`, under the same keywords. You need to repeat only those that
+        fedsim cannot load from a file, such as a class defined in a notebook.
 
     Returns
     -------

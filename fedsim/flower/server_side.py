@@ -58,9 +58,11 @@ def strategy(
 ) -> ServerAppStrategy:
     """Return a strategy for Flower's message API that runs one of fedsim's aggregation rules.
 
-    Each round's participants are drawn from the participation process, as in a fedsim run with the same seed. Those
-    that are not connected are skipped. Clients are numbered by ascending node id when they are first seen. Under
-    `fedsim flower-app`, this number is their `partition-id`.
+    Each round's participants are drawn from the participation process, as in a fedsim run with the same seed.
+    Sampled clients that are not connected are skipped.
+
+    Each Flower node is one client. New nodes get their client numbers in ascending order of their node ids. If the app
+    is started with the command `fedsim flower-app`, a client's number is the `partition-id` of its node.
 
     Parameters
     ----------

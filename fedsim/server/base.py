@@ -28,8 +28,8 @@ class ModelVersion:
     Attributes
     ----------
     params : the model's parameters.
-    order : the extra data that the strategy sent to the clients with this model, if any. It can hold per-client values.
-    jobs : the ids of the training jobs that started from this model, in the same order as those per-client values.
+    order : any extra data that the strategy sent to the clients with this model. It can hold one value per client.
+    jobs : the ids of the clients' training jobs that started from this model. Per-client value k belongs to job k.
     """
 
     params: Parameters
@@ -107,7 +107,7 @@ class RoundResult:
     diagnostics : the rule's own metrics.
     extra_bytes : the bytes that a client downloads besides the model, and uploads besides its update. None in a round
         without communication.
-    lora_error : the aggregation error, if the server aggregates LoRA factors.
+    lora_error : with LoRA, the error of averaging the factors B and A separately instead of their product.
     """
 
     invited: Cohort
@@ -126,8 +126,9 @@ class RoundResult:
 class ServerStrategy(Strategy):
     """The base class of fedsim's Flower strategies that keep a global model. Checkpoints save and restore their state.
 
-    fedsim's training loop calls `choose_participants` and `step` in place of Flower's `configure_train` and
-    `aggregate_train`. These two methods can skip the conversion to Flower's records, and they return more detail.
+    It adds two methods that fedsim's training loop calls: `choose_participants` replaces Flower's `configure_train`,
+    and `step` replaces `aggregate_train`. The added methods can avoid the cost of building Flower messages, and they
+    return more detail for the metrics.
     """
 
     state: ServerState | None = None
@@ -137,7 +138,7 @@ class ServerStrategy(Strategy):
         """Initialize and return the server's state before round 1, with `params` as the global model."""
 
     def choose_participants(self, server_round: int, grid: NodeGrid) -> RoundWork:
-        """Choose the clients that take part in a round, and return the training requests for their nodes."""
+        """Choose the clients that take part in a round, and return the training tasks for their nodes."""
         assert self.state is not None, "`initialize_state` must be called first"
         model = flower_arrays.build_array_record(params=self.state.params)
         return list(self.configure_train(server_round, model, ConfigRecord(), grid))

@@ -143,10 +143,11 @@ class BufferedStrategy(RuleStrategy):
     ) -> dict[int, list[TrainingJob]]:
         """Choose which clients each node trains now, in a simulation of asynchronous training.
 
-        A node trains only if this server step needs an update from it that is not computed yet. Clients train in
-        batches, so the node fills any free places in a batch with the clients whose updates are due next. Each computed
-        update gets a storage slot, where it waits until its simulated arrival.
+        These are the clients whose updates this server step needs and that have not trained yet. Clients train in
+        batches, so any free places in a batch go to clients whose updates are due in later steps.
         """
+        # A node trains only if this step needs an update from it. Each computed update gets a storage slot, where it
+        # waits until its simulated arrival.
         if not self._lane_size:
             return {}
         chosen = {node: [job for job in jobs if job.number not in self._slots] for node, jobs in arrivals.items()}
@@ -175,12 +176,9 @@ class BufferedStrategy(RuleStrategy):
         return self.cursor.move_to_server_step(round).cohort
 
     def _build_sum_requests(self, state: ServerState, cohort: Cohort) -> dict[str, SumRequest]:
-        """Return the weighted sums of client updates that the nodes must compute for an asynchronous server step.
-
-        If the aggregation rule also asks for sums over past global models, these are set aside. The server holds those
-        models, so it computes these sums itself.
-        """
+        """Return the weighted sums of client updates that the nodes must compute for an asynchronous server step."""
         requests = super()._build_sum_requests(state, cohort)
+        # Set aside any sums over past global models. The server holds those models, so it computes these sums itself.
         self._lag_requests = {
             name: request
             for name, request in requests.items()

@@ -34,7 +34,7 @@ StrategyFactory = Callable[..., RuleStrategy]
 
 @dataclass(frozen=True)
 class ClusterState(VariableSizeState):
-    """The server's state in clustered federated learning. Checkpoints store the name of this class.
+    """The server's state in clustered federated learning.
 
     Attributes
     ----------
@@ -43,6 +43,7 @@ class ClusterState(VariableSizeState):
     server_states : the model and the aggregation state of each cluster.
     """
 
+    # Checkpoints store the name of this class, so renaming it would make them unreadable.
     clustering: RuleState = field(metadata={SAVED_AS: "own"})
     cluster_of: Ids = field(metadata={SAVED_AS: "of"})
     server_states: tuple[ServerState, ...] = field(metadata={SAVED_AS: "each"})
@@ -76,7 +77,7 @@ class _ClientClusterRoundState:
 class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
     """A Flower strategy for clustered federated learning, which trains one model for each cluster of clients.
 
-    It needs one of fedsim's own back ends (a `NodeGrid`), because it calls the nodes directly.
+    It runs only on fedsim's own back ends, because it calls methods on the nodes instead of using only Flower messages.
 
     Parameters
     ----------
@@ -84,9 +85,9 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
     population : all clients, with their objective weights.
     participation : maps a round to the ids of its participants, in ascending order.
     num_nodes : the number of nodes. Client i is on node i mod num_nodes.
-    create_strategy : creates the `RuleStrategy` that trains one cluster's model.
-    create_initial_model : returns the initial parameters of model k.
-    projection : the random projection with which nodes shorten the updates that the clustering compares.
+    create_strategy : creates the strategy that trains one cluster's model.
+    create_initial_model : maps the number of a cluster to the initial parameters of its model.
+    projection : a random projection that reduces the dimension of the clients' updates before they are clustered.
     """
 
     def __init__(
@@ -113,7 +114,7 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
         self._per_client_arrays: frozenset[str] | None = None
 
     def create_strategy_for_cluster(self, members: Ids, cohort: Cohort | None = None) -> RuleStrategy:
-        """Create the `RuleStrategy` that trains the cluster with the clients `members`."""
+        """Create the strategy that trains the model of one cluster of clients. `members` holds the clients' ids."""
         present = np.zeros(0, np.int64) if cohort is None else np.intersect1d(cohort.clients, members)
         indices = np.searchsorted(members, present)
         lr_factor = 1.0 if cohort is None else self.rule.get_server_lr_factor(cohort.round)
@@ -136,7 +137,7 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
         return self.state
 
     def list_models(self, state: ServerState) -> tuple[tuple[Parameters, Ids | None], ...]:
-        """Return the model of each cluster with the ids of its clients. With one cluster, the ids are None (all)."""
+        """Return each cluster's model with the ids of its clients. If there is only one cluster, the ids are None."""
         clusters: ClusterState = state.rule
         if len(clusters.server_states) == 1:
             return ((clusters.server_states[0].params, None),)
@@ -203,7 +204,7 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
     def _collect_clustering_features(
         self, query: ClusteringDataRequest, clusters: ClusterState, round: int, grid: NodeGrid
     ) -> npt.NDArray[Any]:
-        """Return the data on which clients are clustered, one row per client: losses under all models, or updates."""
+        """Return one feature vector per client for clustering: its loss under each cluster's model, or its update."""
         clients = np.arange(len(clusters.cluster_of)) if query.clients is None else query.clients
         if query.kind == "losses":
             models = np.stack([cluster_state.params for cluster_state in clusters.server_states])
@@ -436,9 +437,7 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
 
 
 def _sum_lora_aggregation_errors(results: Sequence[LoraAggregationError]) -> LoraAggregationError | None:
-    """In clustered FL with LoRA, sum over the clusters the error of averaging the factors B and A separately.
-
-    A cluster may compensate for this error with a low-rank change to its base weights. The ranks of these changes are
-    summed too, because a client may join any cluster and must then download that cluster's changes.
-    """
+    """In clustered FL with LoRA, sum over the clusters the error of averaging the factors B and A separately."""
+    # A cluster may compensate for its error with a low-rank change to its base weights. The ranks of these changes are
+    # summed too, because a client may join any cluster and must then download that cluster's changes.
     return LoraAggregationError(*map(sum, zip(*map(astuple, results), strict=True))) if results else None

@@ -30,10 +30,11 @@ from fedsim.strategies.stock import StockFlowerStrategy
 
 
 class FlowerBuiltinStrategy(ServerStrategy):
-    """Adapts a built-in Flower strategy, converting between a parameter vector and named arrays. Client i is node i.
+    """Runs one of Flower's built-in strategies in fedsim. Each client appears to Flower as a separate node.
 
-    The Flower strategy sees only the trainable parameters. Buffers are sent separately and averaged by the clients'
-    `num-examples`, as in Flower's own averages.
+    It converts between fedsim's flat parameter vector and Flower's named arrays. The Flower strategy sees only the
+    trainable parameters. Buffers, such as batch norm statistics, are sent separately. They are averaged with each
+    client weighted by its number of examples, as Flower does.
     """
 
     def __init__(

@@ -65,7 +65,7 @@ def compute_relative_aggregation_error(result: LoraAggregationError) -> float:
 class LoraServer:
     """Adds the server-side steps of a federated LoRA method, such as FedEx-LoRA's correction, to each round.
 
-    Some methods train only one of the two LoRA factors in a round. The other factor is called paused.
+    Some methods train only one of the two LoRA factors in a round, and freeze (pause) the other one.
 
     Attributes
     ----------
@@ -83,8 +83,8 @@ class LoraServer:
     def request_individual_client_updates(self) -> dict[str, NodeRequest]:
         """Return the requests that make the nodes send each client's LoRA update individually, and not only sums.
 
-        The server needs them to measure and correct the error of averaging the LoRA factors separately. They cause no
-        additional simulated traffic.
+        The server needs the individual updates to measure and correct the error of averaging the LoRA factors
+        separately. The traffic metrics do not change, because they already count each client's upload.
         """
         by_name: dict[str, NodeRequest] = {UPDATES_REQUEST: ClientRows()} if self.adapters.layer_names else {}
         if self.adapters.lora.updates_base_weights and self.rule.stores_updates:
@@ -92,11 +92,14 @@ class LoraServer:
         return by_name
 
     def build_instructions(self, cohort: Cohort, scale: Vector | None) -> ClientInstructions:
-        """Return the factors with which the participants rescale their stored updates while a LoRA matrix is frozen.
+        """Return the multipliers that the participants apply to their stored updates of a frozen LoRA matrix.
 
-        Some LoRA methods freeze A or B in a round. A client then keeps its earlier update of that matrix, and must
-        rescale this update if the learning rate has changed. `scale` (N,) holds each client's factor. It is None if the
-        run does not rescale stored updates.
+        Some LoRA methods freeze the matrix A or B in a round. A client then keeps its earlier update of that matrix,
+        and must rescale this update if the learning rate has changed.
+
+        Parameters
+        ----------
+        scale : (N,) the multiplier of each client. None if the run does not rescale stored updates.
         """
         paused = self.count_frozen_parameters(cohort.round)
         return (

@@ -63,9 +63,16 @@ class LoraUpdateDistanceMeasure:
     def compute_sample_distances(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
         """Return the squared distances from which the bias and variance of sampled LoRA updates are estimated.
 
-        Each update is represented by the change that it causes in the layers' weights. The first result, for the bias,
-        is the distance between the mean of the samples and `target`, the update under full participation. The second
-        result, for the variance, holds the distance between each sample and that mean.
+        Distances are measured between the changes that the updates cause in the layers' weights.
+
+        Parameters
+        ----------
+        updates : the sampled updates, one per row.
+        target : the update under full participation.
+
+        Returns
+        -------
+        The squared distance from the samples' mean to `target`, and the squared distance from each sample to that mean.
         """
         mean = updates.mean(axis=0)
         deviations, others, scale = updates - mean, self.adapters.non_lora_parameter_mask, self.adapters.lora.scale
@@ -109,12 +116,17 @@ class LoraUpdateDistanceMeasure:
     ) -> Iterator[tuple[Vector, ...]]:
         """Yield, for each LoRA layer, the matrices that are needed to compute the bias and variance of a model update.
 
-        A LoRA layer adds the product B A to its weights. `mean` is the expected update, `target` is the update under
-        full participation, and `rows` holds further updates, one per row. Each item holds, in this order:
+        Parameters
+        ----------
+        mean : the expected update.
+        rows : other updates, such as the deviations of samples from `mean`, one per row.
+        target : the update under full participation.
 
-        - the factors B and A after the update `mean` is applied;
-        - the changes to B and to A in each of `rows`;
-        - the bias: the change in B A under `mean` minus the change under `target`, without LoRA's scale factor.
+        Yields
+        ------
+        b, a : the layer's LoRA factors B and A after the update `mean` is applied.
+        d_b, d_a : the change that each of `rows` makes to B and to A.
+        bias : the product B A after `mean` minus the product after `target`, without LoRA's scale factor.
         """
         split = self.adapters.iterate_factor_updates
         layers = self.adapters.iterate_factors(self.params), split(mean), split(rows), split((target - mean)[None])
@@ -128,11 +140,13 @@ class LoraUpdateDistanceMeasure:
 
 
 def embed_lora_updates_as_vectors(adapters: AdapterLayout, params: Parameters, rows: Vector) -> Vector:
-    """Represent k LoRA updates by vectors of length k that have the same inner products as their weight changes.
+    """Represent k LoRA updates by short vectors, so that bias and variance can be measured with Euclidean distances.
 
-    If the server corrects the base weights, as in FedEx-LoRA, the model changes by a linear combination of these weight
-    changes. Their bias and variance can then be measured with ordinary Euclidean distances.
+    Each update causes a change in the layers' weights. The returned vectors have length k, and have the same inner
+    products as these changes.
     """
+    # Inner products suffice if the server corrects the base weights, as in FedEx-LoRA: the model then changes by a
+    # linear combination of the updates' weight changes.
     others = rows[:, adapters.non_lora_parameter_mask]
     gram = matmul_reproducibly(others, others.T)
     for factors, change in zip(adapters.iterate_factors(params), adapters.iterate_factor_updates(rows), strict=True):

@@ -22,9 +22,10 @@ def update_model(
 
     Parameters
     ----------
-    state : the server's state, with `params` (d + b,): the parameters followed by the buffers.
-    update : (d,) the result of the rule's `step`. If it is None, the model moves only if the server optimizer moves it.
-    rule : supplies `server_optimizer` and `server_weight_decay`.
+    state : the server's state. It holds the global model as one vector: the parameters followed by the buffers.
+    update : (d,) the aggregated update, or None if the round produced none. Even without an update, a server optimizer
+        can change the model, for example through its momentum.
+    rule : the aggregation rule, which sets the server optimizer and the server's weight decay.
     rate : the server's learning rate in this round.
     round : the number of the round.
     layout : the model's tensors and buffers; None for a plain vector without buffers.

@@ -76,7 +76,8 @@ class MultiRoundBackend(NodeGrid):
     def send_training_tasks(self, work: RoundWork) -> PendingTrainingTasks:
         """Hold back a round's training tasks instead of sending them to a worker at once.
 
-        To save communication, `collect` later has one worker run several consecutive rounds in one request.
+        They are sent when their results are collected. One worker then runs several consecutive rounds for a single
+        message, which saves communication.
         """
         assert isinstance(work, Mapping), "this grid accepts only Task objects, not Flower messages"
         return PendingTrainingTasks(tasks=work)
@@ -133,4 +134,4 @@ class MultiRoundBackend(NodeGrid):
         return self._hosts.describe_backend_settings()
 
     def close(self) -> None:
-        """Leave the workers running. The code that started the wrapped training back end shuts it down."""
+        """Do nothing. This object only wraps a back end, and the code that started that back end shuts it down."""

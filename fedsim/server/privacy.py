@@ -26,11 +26,13 @@ def build_server_noise(scenario: Scenario, population: Population) -> GaussianSu
 
 
 def compute_epsilon_metrics(scenario: Scenario, population: Population, rounds: int) -> dict[str, float]:
-    """Return the differential privacy budget spent in `rounds` rounds, as the metric `dp_epsilon`.
+    """Return the differential privacy budget spent in `rounds` rounds, as a dict with the metric `dp_epsilon`.
 
-    The result is empty if the scenario does not set `strategy.dp_delta`. Under Bernoulli and full participation,
-    neighboring datasets differ by adding or removing one client. Under uniform participation they differ by replacing
-    one client, which doubles the sensitivity.
+    The dict is empty if the scenario does not set `strategy.dp_delta`. The definition of neighboring datasets depends
+    on how clients are sampled:
+
+    - With independent (Bernoulli) sampling or full participation, one client is added or removed.
+    - With a fixed number of uniformly sampled clients, one client is replaced. This doubles the sensitivity.
     """
     rule = scenario.strategy
     if not isinstance(rule, FedAvg) or rule.dp_delta is None:

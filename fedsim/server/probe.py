@@ -63,11 +63,15 @@ OWN_STRATEGY_TAG = "this"
 def list_strategies_probed_by_default(
     numbers: Mapping[str, Sequence[float]], *, buffered: bool = False
 ) -> dict[str, Rule]:
-    """Return the aggregation rules whose bias and variance are measured by default, keyed by metric suffix.
+    """Return the aggregation rules whose bias and variance are measured by default.
 
-    These are all variants of the built-in rules that are linear in the clients' updates. `numbers` maps a numeric
-    option, such as FedStale's `beta`, to the values to measure instead of its default. Each value gives one variant.
-    Rules for an asynchronous server are included only if `buffered` is true.
+    These are the built-in rules that are linear in the clients' updates. A rule can appear several times with different
+    options. The result maps a label, which appears in the names of the rule's metrics, to the rule.
+
+    Parameters
+    ----------
+    numbers : the values to try for numeric options instead of their defaults, such as {"beta": [0.2, 0.8]}.
+    buffered : whether to include the rules for an asynchronous server.
     """
     rules: dict[str, Rule] = {}
     for name, rule in get_catalog().items():
@@ -87,7 +91,7 @@ def select_probed_rules(
 ) -> dict[str, Rule]:
     """Return the aggregation rules whose bias and variance are measured: `chosen`, or by default the built-in ones.
 
-    The keys are the suffixes of the rules' metrics.
+    The result maps a label, which appears in the names of the rule's metrics, to the rule.
 
     Raises
     ------
@@ -216,8 +220,10 @@ def compute_nonlinear_rule_update(
 ) -> Vector:
     """Return the server's update under a nonlinear aggregation rule, by running the rule on the given participants.
 
-    `fresh` and `stale` hold all clients' new and stored updates at full length, without projection. `correction` is the
-    rule's drift correction with its state, if the correction changes the update.
+    Parameters
+    ----------
+    fresh, stale : (N, d) the new and the stored updates of all clients.
+    correction : a client drift correction and its state, if that correction also changes the server's update.
     """
     inputs = cohort.clients, {DELTA: fresh[cohort.clients]}, {DELTA: stale}
     sums = {name: request.compute(*inputs) for name, request in rule.ask(state, cohort).items()}
@@ -289,11 +295,11 @@ def compute_exact_bias_and_variance(
 ) -> tuple[float, float] | None:
     """Return the exact squared bias and variance of the server's update when clients take part independently.
 
-    Return None if a client's coefficient depends on which other clients take part.
+    Return None if a client's aggregation weight depends on which other clients take part.
 
     Parameters
     ----------
-    get_coefficients : maps the ids of the participants to the aggregation rule's coefficients.
+    get_coefficients : maps the ids of the participants to the aggregation weights of the new and stored updates.
     p : (N,) the participation probabilities.
     fresh, stale : the clients' new and stored updates, one row per client.
     target : the update under full participation.
@@ -385,11 +391,8 @@ class BiasVarianceProbe:
         )
 
     def initialize_compared_rules(self) -> dict[str, RuleState]:
-        """Return the initial states of the other aggregation rules whose bias and variance are measured for comparison.
-
-        These rules never update the model, and only supply aggregation weights. So their states are built for a model
-        with no parameters.
-        """
+        """Return the initial states of the aggregation rules whose bias and variance are measured for comparison."""
+        # These rules only supply aggregation weights and never update the model, so an empty model is enough.
         return {tag: rule.start(np.zeros(0, np.float32), self.population) for tag, rule in self.compared_rules.items()}
 
     def advance_compared_rule_states(
@@ -423,7 +426,7 @@ class BiasVarianceProbe:
         params : the current global model.
         round : the number of the next round.
         rule_state, correction : the states of the run's aggregation rule and of its drift correction.
-        compared_states : the states of the compared rules, by label.
+        compared_states : a dict with the states of the other rules that are measured for comparison.
         scale : (N,) the factors that rescale each client's stored update to the round's learning rate.
         """
         # All rules see the same cohorts, so that differences come from the rules alone.
@@ -483,9 +486,12 @@ class BiasVarianceProbe:
         sketch: RandomProjection,
         distances: UpdateDistanceMeasure = EUCLIDEAN,
     ) -> ProbeResult:
-        """Estimate the bias and variance of the update of the run's aggregation rule and of each rule compared to it.
+        """Estimate the bias and variance of the server's update, for the run's aggregation rule and for other rules.
 
-        `fresh` and `stale` hold all clients' new and stored updates, shortened by the random projection `sketch`.
+        Parameters
+        ----------
+        fresh, stale : the new and the stored updates of all clients, after a random projection to fewer dimensions.
+        sketch : that random projection.
         """
         stale = stale if scale is None else stale * scale[:, None]
         target = self.population.weights @ fresh
@@ -542,11 +548,8 @@ class BiasVarianceProbe:
         return update if self.adapters is None else zero_frozen_lora_factor(self.adapters, update, round)
 
     def _list_rules_to_compare(self, compared_states: Mapping[str, RuleState]) -> dict[str, Rule]:
-        """Return the other aggregation rules whose bias and variance can be compared with the run's strategy.
-
-        A rule can be measured only if `compared_states` holds its state. A checkpoint of an old fedsim release has no
-        state for rules that were added later.
-        """
+        """Return the other aggregation rules whose bias and variance can be compared with the run's strategy."""
+        # A rule can be measured only if its state is known. An old release's checkpoint has no state for newer rules.
         return {tag: rule for tag, rule in self.compared_rules.items() if tag in compared_states}
 
     def _draw_privacy_noise(

@@ -69,10 +69,12 @@ class RuleStrategy(ServerStrategy):
     num_nodes : the number of nodes. Client i is on node i mod num_nodes.
     has_rounded_memories : whether the clients' stored updates have less precision than float32.
     measures_variance : whether to also request the unweighted sum of the updates, for the `update_variance` metric.
-    stores_updates : whether clients store their updates. None leaves it to the rule. A probe needs them with any rule.
+    stores_updates : whether clients store their last update. By default they do so only if the rule needs it. Set it
+        to True to measure bias and variance, which needs stored updates under any rule.
     learning_rates : the learning rate by round, if stored updates must be rescaled to the current learning rate.
     layout : the positions of the model's tensors in the flat vector, which some server optimizers need. Buffers come
-        after the parameters. They bypass the rule, and are averaged over the participants with the objective weights.
+        after the parameters. The rule does not see the buffers, such as batch norm statistics. They are averaged over
+        the participants with the objective weights.
     noise : the privacy noise that the server adds to the rule's sum.
     client_ids : in clustered FL, the ids of the clients in this strategy's cluster, in ascending order.
     server_lr_factor : a factor for the server's learning rate.
@@ -192,7 +194,7 @@ class RuleStrategy(ServerStrategy):
         return flower_records.build_model_record(arrays, self._round.order)
 
     def choose_participants(self, server_round: int, grid: NodeGrid) -> RoundWork:
-        """Choose a round's participants and return their training requests, as Flower messages if nodes are remote."""
+        """Choose a round's participants and return their training tasks, as Flower messages if nodes are remote."""
         return (
             self.build_node_training_tasks(server_round)
             if grid.has_local_nodes
@@ -430,9 +432,13 @@ def _count_extra_traffic_bytes(
 ) -> tuple[int, int] | None:
     """Return the bytes that a client downloads and uploads in a round besides the model and its update.
 
-    An example is SCAFFOLD's control variates. `size` is the number of the model's float32 parameters. `paused` is the
-    number of LoRA parameters that are frozen in this round. Clients do not upload those, so the extra upload can be
-    negative. Return None for a round without communication.
+    For example, SCAFFOLD also exchanges control variates. Return None for a round without communication.
+
+    Parameters
+    ----------
+    size : the number of the model's float32 parameters.
+    paused : the number of LoRA parameters that are frozen in this round. They are left out of the upload, so the
+        number of extra uploaded bytes can be negative.
     """
     shared = len(order.shared.keys() - {OWN_MODEL_OFFSET})
     return (
@@ -476,9 +482,9 @@ def _compute_rule_state_checksums(state: RuleState) -> dict[str, tuple[Any, ...]
 
 
 def _record_when_updates_were_stored(state: ServerState, cohort: Cohort) -> ServerState:
-    """Return the server's state with the current round recorded as the date of each participant's stored update.
+    """Return the server's state, updated to show that each participant stored its update in the current round.
 
-    This is tracked only if stored updates are rescaled when the learning rate changes.
+    The server tracks this only if it must rescale stored updates when the learning rate changes.
     """
     if state.stored_in_round is None:
         return state

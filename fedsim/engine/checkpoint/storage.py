@@ -66,7 +66,7 @@ class Manifest:
     scenario_hash : the hash of the run's scenario.
     versions : the software versions and the hardware that wrote the checkpoint.
     files : the SHA-256 hash and the size of each file, by name.
-    found : the results of the latest evaluation and bias/variance probe, for the summary of a resumed run.
+    found : the latest evaluation metrics and bias/variance estimates. A resumed run needs them for its summary.json.
     """
 
     format: int
@@ -100,12 +100,14 @@ class VerifiedCheckpoint:
             return dict(arrays)
 
     def load_state(self, template: Any, modules: Sequence[str] = ()) -> Any:
-        """Load the run's state from the checkpoint.
+        """Load a run's training state from the checkpoint.
+
+        The state consists of nested dataclasses, which the checkpoint holds as named arrays.
 
         Parameters
         ----------
-        template : any state of the same run. It supplies the dataclasses into which the arrays are loaded.
-        modules : the plugin modules in which to look for dataclasses that `template` does not contain.
+        template : any state of the same run, such as its initial state. It shows which dataclasses to rebuild.
+        modules : the plugin modules in which to look for any further dataclasses.
 
         Raises
         ------
@@ -130,12 +132,16 @@ class VerifiedCheckpoint:
 
 
 def _adapt_state_to_old_checkpoint(template: Any, arrays: Mapping[str, npt.NDArray[Any]]) -> Any:
-    """Adapt the placeholder state `template` so that a checkpoint of fedsim 0.1 can be loaded into it.
+    """Return a version of a run's initial state into which a checkpoint of fedsim 0.1 can be loaded.
 
-    A run's state includes the states of other aggregation rules, whose bias and variance are measured for comparison.
-    Release 0.1 compared fewer rules, and its checkpoints load only into a state with exactly the same rules. This
-    function therefore removes each rule that has no saved state in the checkpoint's `arrays`.
+    Parameters
+    ----------
+    template : the initial state, which gives the structure of the state to load.
+    arrays : the content of the checkpoint.
     """
+    # A run's state includes the states of other aggregation rules, whose bias and variance are measured for comparison.
+    # Release 0.1 compared fewer rules, and its checkpoints load only into a state with exactly the same rules. So
+    # remove each rule that has no saved state in the checkpoint.
     progress = getattr(template, "progress", None)
     if progress is None or not getattr(progress, "compared_rule_states", None):
         return template
@@ -171,10 +177,12 @@ def write_checkpoint(
     ----------
     base : the folder or URL that holds the run's checkpoints.
     state : the state of the training loop.
-    write_nodes : makes the workers save their clients' state into a folder. For a URL, it returns the files' hashes.
-    run, round, scenario_hash, versions, latest_results : the metadata for the manifest.
+    write_nodes : a function that makes the workers save their clients' state into a given folder. If that folder is
+        remote, the function also returns the hashes of the saved files.
+    run, round, scenario_hash, versions, latest_results : the metadata to write to the checkpoint's manifest.json.
     keep : the number of checkpoints to keep, including the new one.
-    on_step : a function that is called with the name of each stage of writing, for profiling and for fault tests.
+    on_step : a function that is called with the name of each stage of writing. It lets callers time the stages, and
+        lets tests simulate a crash.
 
     Raises
     ------

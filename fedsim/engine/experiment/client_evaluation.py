@@ -56,12 +56,12 @@ class ClientEvaluation:
     Attributes
     ----------
     evaluator : computes the score of each of the M evaluated clients.
-    probabilities : (M,) their participation probabilities. None if these are unknown or all equal, or if there are
-        fewer than ten clients.
+    probabilities : (M,) their participation probabilities, used to report scores by decile of participation. None if
+        the probabilities are unknown or all equal, or if there are fewer than ten clients.
     description : the metric and the data that are used, for the run's summary.
     is_held_out : (M,) whether a client is held out, so that it never trains.
-    has_personal_models : whether the clients' models differ from the global one before any fine-tuning. The workers
-        then evaluate the personal models.
+    has_personal_models : whether clients keep personal models during training, as in FedPer. If so, the workers
+        evaluate these models. Fine-tuning at evaluation time does not count.
     evaluates_last_trained : whether the workers also evaluate the model that each client trained most recently.
     """
 
@@ -162,10 +162,8 @@ class ClientEvaluation:
 
     @property
     def metric_names(self) -> tuple[str, ...]:
-        """The names of the metrics that evaluating on each client's own data adds to a run.
-
-        The list has only fixed names. It leaves out metrics whose names end in a suffix that varies between runs.
-        """
+        """The names of the metrics that evaluating on each client's own data adds to a run."""
+        # Only fixed names are listed. Metrics whose names end in a suffix that varies between runs are left out.
         deciles = () if self.probabilities is None else tuple(f"p{k}" for k in range(1, DECILES + 1))
         names = [f"num_{key}" for key in self._separately_reported_client_groups]
         for kind in self._evaluated_model_kinds:
@@ -180,10 +178,12 @@ def evaluate_models(
     models: ServerModels,
     run: EvaluationRunner | None = None,
 ) -> dict[str, float]:
-    """Evaluate the server's models on the test set, and return the metrics by name.
+    """Evaluate the server's models on the test set, and return a dict of metrics.
 
-    In clustered FL, each cluster's model is reported separately (`cluster_loss.0`), and `test_loss` is the mean over
-    the clients. `run` is a function that distributes the evaluation to the workers. Without it, this process evaluates.
+    Clustered FL has one model per cluster of clients. Each model then gets its own metrics, such as `cluster_loss.0`
+    for cluster 0. `test_loss` is the mean over the clients, where each client uses the model of its cluster.
+
+    The optional function `run` distributes the evaluation to the workers. Without it, this process evaluates.
     """
     if models[0][1] is None:
         metrics = convert_to_reported_metric_names(evaluator.evaluate(models[0][0], run))

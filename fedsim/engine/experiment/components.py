@@ -84,7 +84,8 @@ class Experiment:
     population : the clients' sizes, objective weights and participation probabilities.
     clock : simulates how long the clients' devices take. None if the scenario has no `devices`.
     inputs : the input files with their hashes.
-    recorded_scalars : the numbers that zeroth-order clients uploaded in an earlier run, if this run replays it.
+    recorded_scalars : in zeroth-order training, clients upload a few scalars instead of an update. If this run replays
+        such a run, these are the scalars that were uploaded. Otherwise None.
 
     Examples
     --------
@@ -112,19 +113,21 @@ class Experiment:
     def compute_initial_rule_metrics(self) -> tuple[RuleState, Diagnostics]:
         """Find out which metrics the aggregation rule reports, by running it on a round without participants.
 
-        Return the rule's initial state, built for a model with no parameters, and the metrics of that round.
+        Return the rule's initial state and the metrics of that round. No model is needed for this, so the state is
+        built from an empty parameter vector.
         """
         strategy, rule = self.scenario.strategy, self.scenario.strategy.rule
         state = None if rule is None else rule.start(np.zeros(0, np.float32), self.population)
         return state, (rule or strategy).build_diagnostics(state, Cohort(0, np.zeros(0, np.int64)))
 
     def list_used_features_and_metrics(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
-        """Return the information that is needed to list a run's metrics before the run trains.
+        """Return the optional features that a run uses and the extra metrics that it reports, without training.
 
         Returns
         -------
-        The features that the run uses, such as "privacy" or "lora", and a collection of metric names. These are the
-        metrics that the strategy, the learning task and the per-client evaluation add.
+        features : the names of the fedsim features that the scenario enables, such as "privacy" or "lora".
+        metrics : the names of the metrics that come from the strategy, from the scenario's `task:` section and from
+            per-client evaluation.
         """
         scenario, (state, diagnostics) = self.scenario, self.compute_initial_rule_metrics()
         mean = (scenario.strategy.rule or scenario.strategy).get_stored_update_mean(state)
@@ -165,7 +168,10 @@ class Experiment:
 
     @property
     def stores_updates(self) -> bool:
-        """Whether each client stores its last update, because the strategy, EF21 or the variance probe needs it."""
+        """Whether each client stores its last update.
+
+        The strategy, EF21 error feedback or the measurement of bias and variance can require this.
+        """
         scenario = self.scenario
         uses_ef21 = scenario.uplink is not None and scenario.uplink.feedback == "ef21"
         return scenario.strategy.stores_updates or scenario.probe is not None or uses_ef21
@@ -305,7 +311,10 @@ class Experiment:
 
     @cached_property
     def evaluator(self) -> Evaluator:
-        """The evaluator of the global model. Creating it checks the model and the loss on two examples."""
+        """The object that evaluates the global model.
+
+        On first access, the model and the loss are tried on two data examples, so that errors in them appear early.
+        """
         scenario = self.scenario
         rows = scenario.evaluate.batch_size or (DEFAULT_BATCH_SIZE if scenario.client.began_in_old_release else None)
         weights = self.population.weights
@@ -334,7 +343,7 @@ class Experiment:
 
     @cached_property
     def arrival_schedule(self) -> UpdateArrivalSchedule:
-        """The schedule on which client updates arrive at the asynchronous (buffered) server."""
+        """The order and the times in which client updates arrive at the asynchronous (buffered) server."""
         assert self.scenario.buffered_server is not None, "only a buffered server has a schedule of arrivals"
         environment = self._create_participation_simulator()
         # The strategy's vectors count as message bytes.
@@ -357,7 +366,7 @@ class Experiment:
         return ParticipationSimulator(self.process, self.clock, steps, layout.nbytes, upload_bytes, silent)
 
     def create_server_strategy(self, environment: ParticipationSimulator) -> ServerStrategy:
-        """Create the server's Flower strategy: an aggregation rule, clustered FL, or one of Flower's own."""
+        """Create the server's strategy object, which runs a fedsim rule, clustered FL or a built-in Flower strategy."""
         strategy = self._create_strategy(environment)
         environment.count_extra_bytes = strategy.predict_extra_traffic_bytes
         return strategy
@@ -422,8 +431,9 @@ class Experiment:
     def device(self) -> str:
         """The device on which workers on this machine train: `cpu` or `cuda`.
 
-        The workers of a Ray cluster may use another device, which `NodeGrid.device` gives.
+        Workers on the other machines of a Ray cluster may use another device.
         """
+        # For the device of a Ray cluster's workers, use `NodeGrid.device`.
         device = get_requested_device(self.scenario.engine)
         if device == "auto":
             return "cuda" if gpu.list_visible_gpus() else "cpu"
@@ -470,7 +480,7 @@ class Experiment:
         return dict(enumerate(np.bincount(clients % self.num_nodes, costs, self.num_nodes).tolist()))
 
     def estimate_training_task_cost(self, node: int, asked: Task | RecordDict) -> float:
-        """Estimate the work of a node's training request, as the number of examples that its clients process."""
+        """Estimate the work that a node (group of clients) has in one round, as the number of examples processed."""
         # In a message of a built-in Flower strategy, client i is node i.
         clients = (
             flower_records.read_task_clients(asked) if flower_records.is_training_task(asked) else np.array([node])

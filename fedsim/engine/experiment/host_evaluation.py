@@ -17,9 +17,9 @@ TRAINING_TO_FORWARD_RATIO = 3
 
 
 class EvaluationOnWorkers:
-    """Decides whether the workers (hosts) or the main process evaluate the model, and splits the work among the hosts.
+    """Evaluates the global model in parallel on the workers, and decides when to do so instead of in the main process.
 
-    On CPUs the choice affects only the speed, because the hosts compute the same batches as the main process would.
+    On CPUs, both ways give identical metrics, because they split the data into the same batches.
     """
 
     def __init__(self, experiment: Experiment, grid: NodeGrid) -> None:

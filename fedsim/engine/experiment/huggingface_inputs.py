@@ -93,7 +93,8 @@ def _check_token_ids(model: HuggingFace, data: Partitioned, vocabulary: int, pos
 def _prepare_next_token_targets(data: Partitioned, vocabulary: int) -> Partitioned:
     """Prepare a text dataset's targets for next-token prediction with a Hugging Face language model.
 
-    The classes are the model's vocabulary. Labels that equal the input tokens are shifted by one position.
+    The number of classes is set to the size of the model's vocabulary. If the labels are a copy of the input tokens,
+    they are shifted by one position, so that each label is the next token.
     """
     ids = _read_token_ids(data, data.x)
     if data.target_shape != ids.shape[1:] or not 0 < data.num_classes <= vocabulary:

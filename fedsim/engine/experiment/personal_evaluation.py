@@ -61,10 +61,11 @@ class PersonalEvaluation:
         return scores
 
     def explain_missing_private_parameters(self) -> str | None:
-        """Return a note for the user that the global model is evaluated without the clients' private parameters.
+        """Tell the user that the global model is evaluated without the parameters that stay private on the clients.
 
-        In personalized FL, private parameters stay on the clients. Return None if the model has no such parameters. If
-        the run does not also evaluate the clients' personal models, log the note as a warning and return None.
+        - If the model has no private parameters, return None.
+        - If the run also evaluates the clients' personal models, return the message as a note.
+        - Otherwise log it as a warning, because all reported metrics describe an incomplete model. Return None.
         """
         experiment = self.experiment
         if experiment.task is None or not experiment.trainer.segments.private_names:

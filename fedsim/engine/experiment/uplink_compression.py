@@ -30,18 +30,19 @@ def build_uplink_settings(scenario: Scenario, data: ClientData, population: Popu
 def check_codec(codec: Codec, size: int, *, sends_differences: bool = False) -> None:
     """Check that a compression method (codec) can be used in a run.
 
-    Error feedback needs a contractive codec, whose error is smaller than its input. An unbiased codec can be scaled to
-    be contractive only if it defines its variance.
+    The codec must accept vectors of the given length. With error feedback, an unbiased codec must also declare its
+    variance. fedsim needs the variance to scale the output so that the compression error is smaller than the input.
 
     Parameters
     ----------
     codec : the compression method.
     size : the length of the vectors to compress.
-    sends_differences : whether clients send changes to their stored vectors, which also needs a contractive codec.
+    sends_differences : whether clients upload the change in a vector that they keep, such as a control variate. This
+        has the same requirement as error feedback.
 
     Raises
     ------
-    ScenarioError : the codec is unsuitable. The message names the key and the reason.
+    ScenarioError : the codec is unsuitable. The message names the scenario key and the reason.
     """
     problem = codec.find_length_problem(size)
     if problem is not None:

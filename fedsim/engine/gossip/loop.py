@@ -28,13 +28,14 @@ from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix, compute_sp
 class GossipProgress:
     """The state of a decentralized (gossip) run after a round. The workers save the clients' models separately.
 
-    `window` holds the mixing matrices of the latest rounds, from which the spectral gap metric is computed. Before the
-    first round, it holds placeholder matrices with empty rows.
+    Attributes
+    ----------
+    window : the mixing matrices of the latest rounds, from which the spectral gap metric is computed.
     """
 
     round: int
     gossip: GossipState
-    window: tuple[SparseMixingMatrix, ...]
+    window: tuple[SparseMixingMatrix, ...]  # Before round 1, these are placeholders with empty rows.
     virtual_s: float = 0.0
 
 
@@ -119,12 +120,13 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         return list(self.grid.send_and_receive(list(messages)))
 
     def collect_final_models(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
-        """Fetch the final models of all clients from the workers.
+        """Fetch the final models of all clients of a gossip run from the workers.
 
         Returns
         -------
-        The arrays for params.npz (the mean model by tensor name, and all N models as `nodes`), and the N models
-        as one array, from which `params_sha256` is computed.
+        arrays : the content of the result file params.npz. It has each tensor of the mean model, and an array named
+            "nodes" with all clients' models.
+        models : all clients' models, one per row. The run's summary reports their checksum as `params_sha256`.
         """
         count, layout = self.experiment.population.num_clients, self.experiment.trainer.layout
         nodes = np.empty((count, layout.num_param_and_buffer_elements), np.float32)  # (N, d + b)

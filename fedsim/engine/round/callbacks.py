@@ -20,10 +20,10 @@ class Callbacks:
     """Calls the user's callbacks with the metrics of each round, and records whether one asked to stop the run.
 
     Each callback receives one dict with the metrics of the round and those of the latest evaluation. The key
-    `evaluated` gives the round of that evaluation. If the model is evaluated in a round, the callbacks are called after
-    that round's checkpoint has been saved.
+    `evaluated` gives the round of that evaluation.
     """
 
+    # If the model is evaluated in a round, these are called after that round's checkpoint has been saved.
     functions: Sequence[Callback] = ()
     stop_reason: str | None = None
     pending_metrics: dict[int, dict[str, float]] = field(default_factory=dict)

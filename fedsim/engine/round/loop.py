@@ -84,7 +84,7 @@ class CompletedRound(Generic[OutcomeT]):
 class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     """The base class of training loops. It runs the rounds of a simulation and reports their metrics.
 
-    A round has six phases. Each has one name, which its methods and its timing metric (`choose_s`, ...) share:
+    A round has six phases. Each phase's duration is reported as a metric, such as `choose_s` for the first phase:
 
     1. choose: choose the participants and build the nodes' tasks. This is Flower's `configure_train`, and it calls the
        aggregation rule's `ask`.
@@ -101,14 +101,14 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     environment : decides which clients are available in each round.
     grid : the back end on which the clients train.
     run_id : the id of the run.
-    schedule_hash : the running hash of which clients took part in each round.
+    schedule_hash : a checksum of the participants of all rounds so far.
     emit : receives the run's events.
     csv : the run's rounds.csv.
     signals : defers Ctrl-C and SIGTERM while the state is inconsistent.
     write_checkpoint : is called every `checkpoint.every` rounds.
-    on_phase : is called before each phase with the phase's name and the round, for profiling and for fault tests.
+    on_phase : is called before each phase with the phase's name and the round, to profile or to simulate a crash.
     before_round : is called before each round, and raises an error if the run cannot continue.
-    custom_metric_definitions : the user-defined metrics, which compute their own value from a round.
+    custom_metric_definitions : the user-defined metrics to compute in each round.
     callbacks : the user's callbacks, which may stop the run.
     """
 
@@ -309,10 +309,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         return round % scenario.evaluate.every == 0 or any(round == check_round for check_round, _ in thresholds)
 
     def expose_models_to_custom_metrics(self, round: Round, completed: CompletedRound[OutcomeT]) -> Round:
-        """Give user-defined metric functions access to the current models.
-
-        These functions receive the object `round`. This method adds the models to that object and returns it.
-        """
+        """Add the current models to `round`, the object that user-defined metric functions receive, and return it."""
         return round
 
     def compute_custom_metrics(self, round: Round) -> dict[str, float]:
@@ -377,7 +374,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
 
     @abstractmethod
     def collect_final_models(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
-        """Return the final model as named arrays (for params.npz) and as one flat array (for its hash)."""
+        """Return the final model in two forms: as a dict of arrays to save, and as one flat array for a checksum."""
 
     def check_client_failures(self, round: int, failures: Sequence[Failure]) -> None:
         """Raise an error if a client failed and the scenario has `on_client_error: fail`."""

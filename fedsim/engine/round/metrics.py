@@ -32,7 +32,7 @@ CRASH_KINDS = ("raised", "non-finite", "shape", "timeout", "crash", "host")
 def compute_participation_metrics(
     cohort: Cohort, failures: Sequence[Failure], attendance: RoundAttendance
 ) -> dict[str, float]:
-    """Return a round's client counts by metric name: how many were invited, took part, failed or were late."""
+    """Return a round's metrics that count clients: how many were selected, took part, failed or were late."""
     crashed = sum(failure.kind in CRASH_KINDS for failure in failures)
     values = {
         "cohort_size": float(len(cohort)),
@@ -177,12 +177,12 @@ class RunTotals:
     Attributes
     ----------
     last_seen : (N,) the last round in which each client took part; 0 means never.
-    effective_weights : (N,) the sum of the coefficients with which each client's updates entered the global model,
-        whether fresh, stored or part of a running mean. It shows which objective the run really optimized.
+    effective_weights : (N,) the total weight that each client's new and stored updates have had in the global model,
+        directly or through a running mean. It shows which objective the run really optimized.
     virtual_s, traffic_bytes : the simulated time, and the bytes sent between server and clients.
     weights : the running sums of the estimated client weights 1/p_i, if the strategy estimates them; otherwise None.
-    unfetched_base_rank : (N,) the total rank of the changes to the LoRA base weights that each client has yet to
-        download, or None.
+    unfetched_base_rank : (N,) for LoRA methods whose server makes low-rank changes to the base weights, the total rank
+        of the changes that each client has not downloaded yet. None for other methods.
     staleness : with an asynchronous server, the number of aggregated updates with staleness 0, 1, 2 and so on.
     """
 
@@ -291,12 +291,12 @@ def compute_round_traffic_bytes(
 ) -> dict[str, float]:
     """Return the bytes that the clients download (`bytes_down`) and upload (`bytes_up`) in a round.
 
-    Each invited client downloads the model, and each participant uploads its update. Extra vectors, such as SCAFFOLD's
-    control variates, are included. Compressed uploads count with the size that the nodes report. A round without
+    Each selected client downloads the model, and each client that replies uploads its update. Extra vectors, such as
+    SCAFFOLD's control variates, are included. A compressed upload counts with its compressed size. A round without
     communication has no traffic.
 
-    With LoRA `adapters`, an invited client also downloads the server's low-rank changes to the base weights since its
-    last round. `unfetched_base_rank` (N,) gives the total rank of these changes for each client.
+    In some LoRA methods, the server makes low-rank changes to the base weights. A selected client then also downloads
+    the changes that it has missed. `unfetched_base_rank` (N,) gives their total rank for each client.
     """
     if outcome.extra_bytes is None:
         return {"bytes_down": 0.0, "bytes_up": 0.0}

@@ -190,9 +190,9 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return bool(np.isfinite(self.progress.server.params).all())
 
     def collect_final_models(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
-        """Return the final global model as named arrays (for params.npz) and as one flat array (for its hash).
+        """Return the final global model in two forms: a dict of arrays to save, and one flat array for a checksum.
 
-        In clustered FL, the arrays hold the mean model, each cluster's model, and the cluster of each client.
+        In clustered FL, the dict holds the mean model, each cluster's model, and the cluster of each client.
         """
         params, models = self.progress.server.params, self.strategy.list_models(self.progress.server)
         to_state_dict = self.experiment.trainer.to_state_dict

@@ -117,7 +117,10 @@ class _FlowerAppMetricsWriter:
 
 
 def collect_evaluation_metrics(observed: FlowerAppRoundRecord) -> dict[str, float]:
-    """Return the evaluation metrics of a Flower app's round. `accuracy` and `loss` also get the prefix `test_`."""
+    """Return a Flower app's evaluation metrics for a round, with `test_accuracy` and `test_loss` added.
+
+    These two are copies of `accuracy` and `loss` from the app's server-side evaluation, if it reports them.
+    """
     reported = observed.metrics
     metrics = {
         APP_METRIC_NAMES[name]: number

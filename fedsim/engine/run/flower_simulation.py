@@ -70,13 +70,12 @@ def open_flower_simulation(
 ) -> Iterator[FlowerSimulation]:
     """Run Flower's simulation with `num_nodes` SuperNodes for the duration of the `with` block.
 
-    This starts a Ray session first. Flower reuses it, so Ray keeps its authentication token and listens only on
-    loopback.
-
     Raises
     ------
     ClusterLostError : the simulation did not start.
     """
+    # Start Ray before Flower does. Flower then reuses this session, so Ray keeps its authentication token and listens
+    # only on loopback.
     with _silence_flower_log(), open_ray_session("local", min(num_nodes, count_usable_cores()), log, notice):
         import ray
         from flwr.simulation import run_simulation

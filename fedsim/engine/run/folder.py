@@ -307,10 +307,14 @@ def write_run_metadata(
     frozen: FrozenWeightsHash | None = None,
     kernel: str | None = None,
 ) -> None:
-    """Write a run's metadata file (.run.json), which holds its scenario, its location and its input files' hashes.
+    """Write a run's metadata file (.run.json), which `fedsim resume` reads.
 
-    `fedsim resume` reads this file. If the run executes on another machine, `home` is the path to which its folder will
-    be copied. `kernel` names the implementation of local training that the run uses on a CPU.
+    The file holds the run's scenario, the path of its folder, and the hashes of its input files.
+
+    Parameters
+    ----------
+    home : if the run executes on another machine, the path to which its folder will be copied.
+    kernel : the name of the implementation of local training that the run uses on a CPU.
     """
     first_format = RUN_FORMAT.version
     with suppress(*METADATA_ERRORS):
@@ -339,7 +343,7 @@ class RunMetadata:
     run : the id of the run.
     scenario : the scenario with which the run began, as a mapping.
     inputs, scenario_hash : the input files and the scenario's hash. None if release 0.1 wrote the file.
-    first_format : the format of the folder when the run began. Resuming does not change it.
+    first_format : the version of the run folder's file format when the run began. Resuming does not change it.
     folder : where the run folder was when the file was written, if that is known.
     frozen : the hash of the model's frozen weights. None if there are none, or if release 0.1 or 0.2 wrote the file.
     kernel : the implementation of local training that the run uses on a CPU. None if it was not recorded.
@@ -361,7 +365,7 @@ class RunMetadata:
         Raises
         ------
         NewerFormatError : a newer fedsim wrote the file.
-        One of `METADATA_ERRORS` : the file is missing or damaged.
+        OSError, ValueError and others : the file is missing or damaged. Catch the tuple `METADATA_ERRORS` for all.
         """
         metadata = RUN_FORMAT.upgrade(json.loads((folder / METADATA_FILE).read_text(encoding="utf-8")), folder)
         inputs, frozen = metadata.get("inputs"), metadata.get("frozen_weights")
@@ -495,7 +499,7 @@ def _load_scenario_and_hash_inputs(
 def _load_moved_run(
     folder: Path, metadata: RunMetadata
 ) -> tuple[Scenario, tuple[HashedInputFile, ...], RunMetadata] | None:
-    """Load a run that was moved together with its input files. Return it with metadata that has their new paths."""
+    """Load a run whose folder was moved together with its input files, and update the files' paths in its metadata."""
     before = Path(metadata.scenario["folder"])
     for candidate in _guess_moved_scenario_folders(before, metadata.folder, Path(os.path.abspath(folder))):
         overrides: list[tuple[str, Any]] = [("folder", str(candidate))]

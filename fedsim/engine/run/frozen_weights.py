@@ -18,7 +18,10 @@ from fedsim.engine.run.folder import FrozenWeightsHash
 
 
 def hash_frozen_weights(experiment: Experiment) -> FrozenWeightsHash | None:
-    """Hash a model's frozen (untrained) weights, and note the software that built them. None if there are none."""
+    """Return a hash of a model's frozen (untrained) weights, with the software and processor that built the model.
+
+    Return None if the model has no frozen weights.
+    """
     digest = experiment.trainer.frozen_sha256
     processor = f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()}"
     built_with = f"torch {torch.__version__}, numpy {np.__version__}, {processor}"

@@ -56,13 +56,13 @@ def place_hosts_on_local_gpus(engine: MultiprocessEngine | RayEngine, nodes: int
 
 
 def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, notice: NoticeCallback) -> GpuPlacement | None:
-    """Assign the workers (hosts) of a run to the GPUs of a Ray cluster. Return None if `device: auto` finds no GPU.
+    """Assign the workers of a run to the GPUs of a Ray cluster. Return None if `device: auto` finds no GPU.
 
-    A cluster gets `engine.capacity_timeout_s` seconds to add a machine with a GPU.
+    If a GPU is required and the cluster has none yet, wait up to `engine.capacity_timeout_s` seconds for one to join.
 
     Raises
     ------
-    CapacityError : the hosts do not fit.
+    CapacityError : the cluster does not have enough GPUs for the workers.
     """
     from fedsim.backends.ray.cluster import choose_number_of_hosts
 

@@ -34,9 +34,9 @@ class ClientStateSizeEstimate:
     ----------
     num_clients : the expected number of clients that have state.
     bytes_per_client : the size of one client's state.
-    tier : where the state is stored: "ram", "disk" or `CLUSTER_RAM`.
+    tier : where the state is stored: "ram", "disk", or `CLUSTER_RAM` for the RAM of a Ray cluster's machines.
     free_bytes : the free space there. None on a cluster, where this is known only after the workers have started.
-    label : what the state consists of, for messages.
+    label : a short description of the state, to show in messages to the user.
     clients_per_node : the expected number of clients with state on each node.
     """
 

@@ -19,14 +19,15 @@ from fedsim.system.files import create_folder_atomically
 
 
 def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[Any]], folder: Path) -> None:
-    """Export a fine-tuned model in the format of peft (`adapter/`) or as a complete model (`merged/`).
+    """Export a fine-tuned LoRA or Hugging Face model to the run's folder.
 
-    A LoRA model whose base weights are unchanged is exported as an adapter. If the base has changed, the complete model
-    is exported. Other models are not exported, because params.npz holds all their trained parameters.
+    If a LoRA run left the base weights unchanged, only the adapter is written, to `adapter/` in the format of the
+    PEFT library. If the base weights have changed, the complete model is written to `merged/`. Other models need no
+    export, because the result file params.npz holds all their trained parameters.
 
     Parameters
     ----------
-    arrays : the content of params.npz.
+    arrays : the final model's tensors, as saved in params.npz.
     folder : the run's folder.
     """
     config, trainer = experiment.scenario.model, experiment.trainer

@@ -77,15 +77,15 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
 
     Parameters
     ----------
-    url : `checkpoint.path` followed by the run's ID. The ID may be left out if there is only one run.
-    out : the folder to create; the default is `runs/<run id>`. If it already holds this run and is not behind the
-        bucket, it is returned unchanged, so that the same command can be repeated.
+    url : the scenario's `checkpoint.path`, followed by the run's id. The id is optional if there is only one run.
+    out : the folder to create; the default is `runs/<run id>`. If it already holds an up-to-date copy of this run,
+        it is returned unchanged, so the call is safe to repeat.
 
     Raises
     ------
     ScenarioError : the URL holds several runs, or `out` holds something else.
     NoCheckpointError : the URL holds no checkpoint from which a run folder can be rebuilt.
-    DiskError : the store cannot be reached, or the folder cannot be written.
+    DiskError : the remote storage cannot be reached, or the folder cannot be written.
     """
     run = _find_remote_run_url(RemoteCheckpointFolder(url.rstrip("/")).check_protocol())
     checkpoint, files = _read_newest_run_archive(run)
@@ -176,10 +176,10 @@ def _download_input_files(inputs_url: RemoteCheckpointFolder, files: Mapping[str
 
 
 def _build_input_path_overrides(metadata: Mapping[str, Any], home: str, root: Path) -> Iterator[tuple[str, str]]:
-    """Yield the scenario overrides that make a downloaded run read its input files from the folder `root`.
+    """Yield the scenario overrides that make a run restored from remote storage read its input files from `root`.
 
-    Inputs that are whole folders, such as images or pretrained models, were never uploaded. For these, the overrides
-    give the absolute path of the original folder.
+    Only single files are uploaded with a checkpoint. An input that is a whole folder, such as a pretrained model, is
+    still read from its original absolute path.
     """
     yield "folder", str(_build_download_path(root, metadata["scenario"]["folder"]))
     folder_inputs = {

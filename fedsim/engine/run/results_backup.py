@@ -123,9 +123,10 @@ def format_database_gap_warning(store: str | Path, count: int) -> str:
 def resend_rounds_to_database(
     store: str, started: RunStarted, rounds: Sequence[RoundDone], ended: RunEnded, *, rewrite_all: bool = False
 ) -> int:
-    """Write a finished run's missing rounds to the database again, log a warning, and return how many were missing.
+    """Write the rounds of a finished run that are missing from the metrics database, and return their number.
 
-    With `rewrite_all`, all rounds are written without a warning. This is used after a backup has been restored.
+    A warning reports the missing rounds. With `rewrite_all`, all rounds are written and there is no warning. This
+    option is for a run whose results were replaced by a backup of its earlier results.
     """
     missing = rounds if rewrite_all else find_missing_rounds(store, started.run, rounds)
     if not missing:

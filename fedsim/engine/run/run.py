@@ -111,9 +111,14 @@ class Run:
     def client_params(self, client: int) -> dict[str, npt.NDArray[Any]]:
         """Return a client's whole model after the last round, read from the run folder.
 
-        This is the model that `personal_*` metrics evaluate, before any fine-tuning: the server's shared tensors with
-        the client's private ones, or the personal model of Ditto, APFL or pFedMe. A client that never trained has the
-        initial private values. Without personalization, all clients have the global model.
+        The model depends on the personalization method:
+
+        - Without personalization, it is the global model.
+        - With private tensors, as in FedPer, it combines the server's shared tensors with the client's private ones.
+          If the client never trained, its private tensors have their initial values.
+        - With Ditto, APFL or pFedMe, it is the client's personal model.
+
+        The `personal_*` metrics evaluate this model. Any fine-tuning for the evaluation is not included here.
 
         Parameters
         ----------
@@ -121,7 +126,7 @@ class Run:
 
         Returns
         -------
-        Arrays by the names in the module's `state_dict()`, as in params.npz.
+        A dict of NumPy arrays with the same keys as the model's `state_dict()` and the result file params.npz.
 
         Raises
         ------
@@ -178,7 +183,8 @@ def execute_run(
     ----------
     out, overwrite : the run folder, and whether to replace a run in it.
     sinks : additional destinations for the run's metrics and log events.
-    data, inputs, ray : the loaded data, the hashes of the input files and an open Ray session, if runs share them.
+    data, inputs : data that is already loaded, and the hashes of its input files. Several runs can share them.
+    ray : an open Ray session to use instead of starting one.
     flower : Flower's connection to the nodes (its `Grid`), if this run executes inside a Flower app.
     fork_server : a running helper process that starts worker processes quickly by forking.
     on_phase : is called before each phase of each round, with the phase's name and the round.
@@ -263,7 +269,8 @@ def resume(
     ----------
     rounds : a larger number of rounds. No other change to the scenario is allowed.
     strict : whether to reject, rather than warn about, software or hardware that may change the results.
-    repeated_overrides : overrides that the caller passes again, and that must match the run's scenario.
+    repeated_overrides : scenario values that the run was started with and that the caller passes again. They must
+        be unchanged.
     sinks, data, ray, on_phase : as for `execute_run`.
 
     Raises
@@ -296,10 +303,9 @@ def open_existing_run(
     repeated_overrides: Overrides = (),
     **options: Any,
 ) -> Iterator[RunSession | Run]:
-    """Lock the folder of an earlier run, and yield the `RunSession` with which the caller resumes its training.
+    """Lock the folder of an earlier run, and yield a session object with which the caller resumes the training.
 
-    If the run is already finished, yield its result (a `Run`) instead. The function `resume` has the same parameters
-    and errors, and describes them.
+    If the run is already finished, yield its result instead. For the parameters and errors, see `resume`.
     """
     # Check this first, because locking creates the file.
     was_killed = os.path.exists(resolve_path(path) / LOCK_FILE)  # If so, the summary may be that of a previous result.

@@ -110,15 +110,17 @@ class RunSession:
     folder : the locked run folder.
     run : the id of the run.
     signals : handles Ctrl-C and SIGTERM.
-    sinks : additional receivers of the run's events.
+    sinks : additional destinations for the run's metrics and log events.
     restored_checkpoint : the checkpoint to continue from; None starts at round 1.
     is_new : whether the run is new, rather than resumed.
     ray, flower, fork_server : an open Ray session, Flower grid or fork server to use instead of starting one.
-    on_phase : is called before each phase of a round and each step of a checkpoint, for profiling and for fault tests.
+    on_phase : a function that is called before each phase of a round and each stage of writing a checkpoint. It lets
+        callers time these, and lets tests simulate a crash.
     stop_after_round : ends the training after this round, without changing the scenario.
-    scenario_hash : the scenario's hash, if an earlier release computed it differently.
+    scenario_hash : the scenario hash to keep, for a run that was started by a release that computed hashes differently.
     callbacks : the user's callbacks.
-    destination : the folder's final location on another machine. Events stay buffered until it arrives there.
+    destination : if the run executes on another machine, the path to which its folder will be copied. The run's events
+        are buffered until then.
     strict : whether to reject, rather than warn about, software or hardware that differs from the checkpoint's.
     """
 
@@ -255,7 +257,8 @@ class RunSession:
     def _open_backend_and_train(self, shutdown: ExitStack) -> Suspendable[str]:
         """Start the workers, run the training rounds, and return the run's status, such as "completed".
 
-        After the last round, Ctrl-C and SIGTERM are postponed until the caller closes the exit stack `shutdown`.
+        After the last round, Ctrl-C and SIGTERM are postponed so that the results can be written. They take effect
+        when the caller closes `shutdown`, an `ExitStack`.
         """
         with ExitStack() as stack:
             grid = stack.enter_context(
@@ -380,7 +383,7 @@ class RunSession:
     ) -> None:
         """Reset the server and the clients to the checkpoint `saved`, or to their initial state if it is None.
 
-        Set `discard_later` if rounds after the checkpoint may already have run, so that their results are discarded.
+        With `discard_later`, also discard the results of any rounds that ran after that checkpoint.
         """
         # The initial state is also the template for reading a checkpoint.
         initial = RunState(loop.create_initial_progress(), EarlyStopping())
@@ -564,10 +567,12 @@ class RunSession:
         return f"{when}; the previous result was restored ({previous}); {command} continues the run"
 
     def _finish_run(self, summary: dict[str, Any], status: str) -> dict[str, Any]:
-        """End a run: write its final model and summary.json, report the end to the listeners, and return the summary.
+        """End a run: write its final model and summary.json, log that it has ended, and return the summary.
 
-        If a resumed run got less far than its earlier attempt, the earlier results are restored instead. If this
-        process has lost the lock on the run folder, no file is written.
+        There are two exceptions:
+
+        - If a resumed run ends with fewer rounds than it had before resuming, its earlier results are restored.
+        - If this process has lost the lock on the run folder, no file is written.
         """
         path, unconfirmed_rounds = self.folder.path, None
         holds_lock = self.folder.holds_lock()
@@ -602,7 +607,11 @@ class RunSession:
     def _write_results(self, summary: dict[str, Any]) -> tuple[dict[str, Any], list[RoundDone]]:
         """Write a run's final model and summary.json, and resend any rounds that are missing from the metrics database.
 
-        Return the summary and a list of rounds. The caller must check later that the database holds these rounds.
+        Returns
+        -------
+        summary : the content of summary.json.
+        rounds : the rounds that the caller must look for in the database later. The list is empty if the database is
+            already known to be complete.
         """
         path = self.folder.path
         try:
