@@ -53,7 +53,7 @@ def sample_clients(available: Ids, size: int, seed: int, purpose: str, round: in
 class ClientSamplingProcess:
     """Samples `size` clients per round uniformly from those that another participation process makes available.
 
-    For a fixed seed, raising `size` only adds clients to a round.
+    With the same seed, a larger `size` selects the same clients plus some more.
     """
 
     seed: int
@@ -71,11 +71,7 @@ class ClientSamplingProcess:
 
     @property
     def _fixed_available_client_count(self) -> int | None:
-        """The constant number of clients that are available for sampling in each round, or None.
-
-        The result is None unless the number is constant and the available clients are a uniformly random subset of all
-        clients.
-        """
+        """The number of available clients, or None unless they are a uniform random sample of fixed size."""
         count: int | None = getattr(self.inner, "fixed_size", None)
         return count
 

@@ -39,8 +39,9 @@ class RoundArrivals:
 class VirtualClock:
     """Simulates how long clients take to download, train and upload, and which of them miss the deadline.
 
-    Each speed has one entry per client. The results depend only on the seed and the round. `target_cohort_size` is the
-    number of replies that end a round, if the participation process selects a fixed number of clients.
+    Each client has its own compute speed and bandwidth. Random variation of the times depends only on the seed and the
+    round. If the server needs a fixed number of participants, the attribute `target_cohort_size` holds that number, and
+    a round ends when that many clients have replied.
     """
 
     seed: int
@@ -86,8 +87,8 @@ class VirtualClock:
     def count_needed_replies(self, num_invited: int) -> int:
         """Return how many replies the server waits for, if it invited extra clients to avoid waiting for stragglers.
 
-        The result is `target_cohort_size` if that is set. Otherwise, it is the number of invited clients divided by the
-        factor `over_selection`, rounded down, but at least one.
+        If the server needs a fixed number of participants (`target_cohort_size`), it waits for that many. Otherwise,
+        the number of invited clients is divided by the over-selection factor and rounded down, to at least one.
 
         >>> speeds = [np.ones(20)] * 3
         >>> VirtualClock(1, *speeds, over_selection=1.3).count_needed_replies(13)
@@ -111,13 +112,14 @@ class VirtualClock:
     ) -> RoundArrivals:
         """Simulate when a round's invited clients reply, and classify each reply as accepted, late or surplus.
 
-        A surplus reply meets the deadline, but arrives after the server has enough replies. Ties go to the smaller
-        client ID, and a reply exactly at the deadline is accepted.
+        A late reply arrives after the deadline. A surplus reply meets the deadline, but arrives after the server has
+        enough replies. If two replies arrive at the same time, the one with the smaller client ID counts as first.
 
-        `silent` is a mask of the invited clients whose reply is lost by an injected fault. If they would have met the
-        deadline, they are listed as accepted, so that their faults are counted later.
+        `silent` is a boolean mask of the invited clients whose reply is lost in a simulated failure. Such a client is
+        still classified as accepted unless it is late, because fedsim counts these failures in a later step.
         """
         completion_s = self.compute_completion_seconds(round, invited, steps, bytes_down, bytes_up)
+        # A reply exactly at the deadline is in time.
         in_time = completion_s <= (np.inf if self.deadline_s is None else self.deadline_s)
         order = np.lexsort((invited, completion_s))
         lost = np.zeros(len(invited), bool) if silent is None else silent & in_time

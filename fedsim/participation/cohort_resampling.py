@@ -39,11 +39,11 @@ def make_cohort_sampler(
 ) -> Callable[[int, int], Ids]:
     """Return a function that resamples the participants of a round: (round, sample index) -> client IDs.
 
-    Clients with an injected fault are left out.
+    Clients that suffer a simulated failure, such as a crash, are left out of each sample.
 
     Raises
     ------
-    ScenarioError : the process replays a fixed history.
+    ScenarioError : the scenario replays recorded participants, so there is nothing random to resample.
     """
     _reject_fixed_schedules(config)
     fixed_config = freeze_drawn_probabilities_and_graphs(config, world)
@@ -72,11 +72,11 @@ def freeze_drawn_probabilities_and_graphs(
 ) -> Participation:
     """Return a copy of a participation config in which a new seed changes only who is sampled in each round.
 
-    The bias and variance probe uses this copy to resample a round's participants. Values that are drawn once per run
-    (the clients' probabilities and random graphs) are replaced with constants.
+    The bias and variance probe uses this copy to resample a round's participants. Random values that are drawn once per
+    run, such as the clients' participation probabilities or a graph of clients, become constants in the copy.
 
-    Markov availability is replaced with independent Bernoulli draws, which have the same distribution in a single
-    round. Set `chained` to keep the Markov chains.
+    If client availability follows Markov chains, the copy uses independent Bernoulli draws instead. Both have the same
+    distribution in a single round. Pass `chained=True` to keep the Markov chains.
     """
     if isinstance(config, Markov):
         listed = tuple(resolve_probabilities(config.probabilities, world).tolist())

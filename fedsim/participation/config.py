@@ -98,8 +98,8 @@ class Participation(ABC):
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for participation options that do not fit the client count, and for invalid files.
 
-        `world` describes the run. An implementation may use `world.num_clients` and `world.folder`, but not the
-        clients' labels, because no data is loaded yet.
+        The argument `world` holds the run's settings. A subclass may read the number of clients and the scenario's
+        folder from it. It must not read the clients' labels, because this method runs before the data is loaded.
         """
         yield from ()
 
@@ -177,10 +177,15 @@ def prefix_error_keys_with_section(key: str, problems: Iterable[tuple[str, str]]
 def build_nested_process_environment(
     world: EnvironmentInfo, index: int, first: int = 0, size: int | None = None
 ) -> EnvironmentInfo:
-    """Return the seed and the clients for a participation process that is nested in another, such as `groups`.
+    """Return the seed and the clients for a participation process that is nested in another one.
 
-    The nested process gets `size` clients, starting at client ID `first`. `index` is its position among the nested
-    processes. Its seed is a hash of the outer seed and `index`, so that the nested processes are independent.
+    For example, each group of clients in `participation: {kind: groups}` has its own nested process.
+
+    Parameters
+    ----------
+    world : the seed and the clients of the outer process.
+    index : the position of the nested process. Each position gets its own seed, so the processes are independent.
+    first, size : the first client ID and the number of clients of the nested process.
     """
     size = world.num_clients if size is None else size
     counts = world.label_counts

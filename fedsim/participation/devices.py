@@ -31,12 +31,14 @@ _SPEEDS = ("steps_per_s", "up_bytes_per_s", "down_bytes_per_s")
 class Devices(TracksExplicitKeys):
     """The clients' compute speed and bandwidth, and how the server handles stragglers.
 
-    Each speed is a number, a list with one entry per client, or a distribution (`law`). Alternatively, all three come
-    from a file. The file is a table with the columns client, steps_per_s, up_bytes_per_s and down_bytes_per_s and one
-    row per client, or FedScale's `client_device_capacity`, in which client i is the i-th device.
+    Each client has three speeds: `steps_per_s`, `up_bytes_per_s` and `down_bytes_per_s`. Give each as a number, a list
+    with one entry per client, or a distribution (`law`). Alternatively, read all three from one of these files:
 
-    A client's time covers its local steps, its download and its upload. With a deadline, a strategy that sends more
-    vectors therefore loses more clients.
+    - A table with one row per client. It has a column `client` and one column for each speed.
+    - FedScale's device file, `client_device_capacity`. Client i gets the speeds of the i-th device.
+
+    A client needs time to download, train and upload. If a strategy sends more data, more clients therefore miss the
+    server's deadline.
     """
 
     file: InputPath | None = None
@@ -159,8 +161,9 @@ def build_process_and_clock(
 ) -> tuple[ParticipationProcess, VirtualClock | None]:
     """Build the participation process and, if the scenario has device speeds, the clock that simulates timing.
 
-    Over-selection is applied to the process, so a saved schedule lists all invited clients.
+    If the server invites extra clients to avoid waiting for stragglers, the returned process selects them too.
     """
+    # A file of saved participants therefore lists all invited clients.
     if devices is None:
         return participation.process(world), None
     clock = devices.build_clock(world)

@@ -38,8 +38,12 @@ def is_pickled(path: Path) -> bool:
 def read_availability_windows(path: Path, num_clients: int | None = None) -> tuple[Ids, Vector, Vector, Vector]:
     """Read the time windows in which devices are available from FedScale's `client_behave_trace` file.
 
-    Return the client, start and exclusive end of each window, and the time after which each client's windows repeat. By
-    default, there is one client per device.
+    By default, each device becomes one client.
+
+    Returns
+    -------
+    Four arrays. The first three give each window's client ID, start time and end time (exclusive). The fourth gives
+    each client's period, which is the time after which its windows repeat.
     """
     entries = _read_device_entries(path, num_clients)
     rows: list[tuple[int, float, float]] = []

@@ -48,10 +48,8 @@ class ProcessWithoutHeldOutClients:
 
     @property
     def probabilities(self) -> Vector | None:
-        """Each client's participation probability, ignoring that some clients are reserved for evaluation.
-
-        These held-out clients never train. Their probabilities are not set to 0, because strategies divide by them.
-        """
+        """Each client's participation probability, as if no clients were held out of training for evaluation."""
+        # Held-out clients never train, but their probabilities are not set to 0, because strategies divide by them.
         return self.process.probabilities
 
     def cohort(self, round: int) -> Ids:

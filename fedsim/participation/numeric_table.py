@@ -54,15 +54,17 @@ class NumericTable:
 
 
 def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None = None) -> NumericTable:
-    """Read the columns `names` of a table, in any format that `fedsim.tabular` reads. Other columns are ignored.
+    """Read the numeric columns `names` from a table file, such as a CSV or Excel file. Other columns are ignored.
 
-    Rows with a cell that is not a finite number are left out and kept in `parse_problems`, so that
-    `raise_if_file_has_problems` can report them together with the caller's own checks.
+    A row is left out if one of these cells is not a finite number. The returned table records an error for each such
+    row, so that the caller can report these errors together with its own.
 
     Raises
     ------
-    ScenarioError : the file cannot be read, lacks a column, has no valid row, or has an ambiguous decimal mark.
+    ScenarioError : the file cannot be read, lacks a column or has no valid row, or it is unclear whether its numbers
+        use a decimal point or a decimal comma.
     """
+    # Every format of `fedsim.tabular` is supported.
     cells = read_cells(path, names)
     matches = [find_matching_columns(cells.names, name) for name in names]
     if any(len(indices) != 1 for indices in matches):

@@ -46,8 +46,9 @@ def get_round_probabilities(process: ParticipationProcess, round: int) -> Vector
 def are_periodic_patterns_uncorrelated(periods: list[int | None]) -> bool:
     """Return whether participation patterns with these periods (in rounds) are uncorrelated over time.
 
-    If so, their mean probabilities can be multiplied. This holds if the periods are pairwise coprime, or if at most one
-    pattern varies.
+    This holds if the periods are pairwise coprime, or if at most one pattern changes over time. A constant pattern has
+    the period 1, and None stands for an unknown period. Uncorrelated patterns can be combined by multiplying their mean
+    participation probabilities.
 
     >>> are_periodic_patterns_uncorrelated([1, 20, 7])
     True
@@ -69,8 +70,8 @@ def compute_mean_probabilities(process: ParticipationProcess, closed_form: Vecto
 
     The result is None if the probabilities are unknown or the average would take too long to compute.
 
-    `closed_form` is an optional estimate of the same probabilities from a formula. Where the estimate agrees with the
-    computed average, the estimate is returned, because it has no rounding error from summation.
+    To avoid rounding errors, the caller can pass `closed_form`, the averages that a formula predicts. A predicted value
+    is returned wherever it matches the computed average up to rounding.
     """
     rounds = get_participation_period(process)
     if rounds is None or rounds > MAX_PERIOD or rounds * process.num_clients > MAX_CLIENT_ROUNDS:

@@ -65,11 +65,9 @@ class CustomParticipationProcess:
 
     @property
     def period(self) -> int | None:
-        """The number of rounds after which a user-defined process's participation probabilities repeat, or None.
-
-        A period above 1 is used only if that process also gives the probabilities of single rounds, through its method
-        `expected`.
-        """
+        """The number of rounds after which a user-defined process's participation probabilities repeat, or None."""
+        # A period above 1 is used only if the user's process also gives the probabilities of single rounds, through its
+        # method `expected`.
         value = getattr(self.inner, "period", None)  # The user may use this name for an unrelated option.
         return (
             value

@@ -42,14 +42,17 @@ class ParticipationSimulator:
 
     Parameters
     ----------
-    process : decides which clients are scheduled.
-    clock : gives each client's duration; None if time is not simulated.
-    local_steps : (N,) each client's local steps per round.
-    model_bytes : the size of the model in each direction.
-    up_bytes : the size of a compressed update. An uncompressed first message is counted at this size too.
-    find_lost_replies : (round, clients) -> mask of the clients whose reply never arrives, if faults are injected.
-    count_extra_bytes : round -> the bytes (down, up) that are sent in addition to the model and the update, or None
-        if nothing at all is sent. Compression shrinks the extra upload by the same ratio as the update.
+    process : decides which clients are selected in each round.
+    clock : computes how long each client takes, or None if time is not simulated.
+    local_steps : (N,) each client's number of local steps per round.
+    model_bytes : the size of the model, which each client downloads and uploads.
+    up_bytes : the size of a client's upload if updates are compressed. This size is assumed in every round, even if
+        the compression method sends a client's first update uncompressed.
+    find_lost_replies : a function of (round, clients) that marks the clients whose reply is lost in a simulated
+        failure.
+    count_extra_bytes : a function that returns the bytes that a client downloads and uploads in a round besides the
+        model and the update. It returns None for a round without any communication. Compression shrinks the extra
+        upload by the same ratio as the update.
     """
 
     process: ParticipationProcess
@@ -81,7 +84,7 @@ class ParticipationSimulator:
         return (0, 0.0) if extra is None else (size + extra[0], up * (1 + extra[1] / max(1, size)))
 
     def compute_running_hash(self, rounds: int) -> ScheduleHash:
-        """Return a running hash of the clients selected in the first `rounds` rounds, for resuming a run."""
+        """Hash the IDs of the clients selected in the first `rounds` rounds. A resumed run can add later rounds."""
         return compute_running_hash(self.process, rounds)
 
     def add_round_to_schedule_hash(self, running: ScheduleHash, attendance: RoundAttendance) -> None:

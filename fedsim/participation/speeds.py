@@ -103,7 +103,8 @@ def check_speeds(speeds: Speeds) -> Iterator[tuple[str, str]]:
 def resolve_speeds(speeds: Speeds, seed: int, name: str, num_clients: int) -> Vector:
     """Convert a number, list or distribution of device speeds to an array with one entry per client.
 
-    `name` says which speed it is, such as `steps_per_s`. Speeds with different names are drawn independently.
+    `name` is the scenario key of the speed, such as `steps_per_s`. It is part of the random seed, so that compute speed
+    and bandwidth are drawn independently.
     """
     if isinstance(speeds, SpeedDistribution):
         return np.asarray(speeds.draw(create_generator(seed, f"devices.{name}"), num_clients), dtype=np.float64)

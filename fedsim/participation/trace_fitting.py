@@ -67,11 +67,13 @@ def fit_markov_availability(available: AvailabilityMatrix) -> FittedParticipatio
 
 
 def fit_cyclic_availability(available: AvailabilityMatrix) -> FittedParticipationProcess:
-    """Fit a periodic availability pattern to a trace, choosing the period that reproduces the trace best.
+    """Fit a periodic pattern to a trace of client availability, choosing the period that reproduces the trace best.
 
-    For each period, all clients get a window of the observed mean length, each at its best offset. The error is the
-    share of (round, client) pairs in which the pattern differs from the trace. The smallest period whose error is
-    within 0.001 of the best is chosen.
+    In the pattern, each client is available for one window of consecutive rounds per period. All windows have the same
+    length, which comes from the mean availability. Each client's window starts where it matches the trace best.
+
+    The error of a fit is the share of (round, client) pairs in which the pattern differs from the trace. The result
+    uses the smallest period whose error is within 0.001 of the lowest error.
     """
     rounds = len(available)
     periods = np.arange(2, min(rounds // 2, MAX_PERIOD) + 1)
@@ -110,9 +112,10 @@ def _measure_cyclic_fit_error(available: AvailabilityMatrix, period: int) -> tup
 def fit_sine_availability(available: AvailabilityMatrix) -> FittedParticipationProcess:
     """Fit a sine wave to the share of available clients in each round t, by least squares.
 
-    The model is p (a sin(2 pi t / P) + 1 - a), with peak probability p, amplitude a and period P. Given P, it is linear
-    in p a and p (1 - a). P minimizes the sum of squares. Standard errors are those of the linear fit.
+    The fitted curve is p * (a * sin(2 pi t / P) + 1 - a), with peak probability p, amplitude a and period P.
     """
+    # For a given P, the curve is linear in p * a and p * (1 - a). Choose the P with the smallest sum of squares, and
+    # report the standard errors of its linear fit.
     share = available.mean(axis=1)
     periods = np.arange(3, min(len(share) // 2, MAX_PERIOD) + 1)
     if not periods.size:
@@ -167,12 +170,11 @@ def sample_availability(process: ParticipationProcess, rounds: int) -> Availabil
 def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[AvailabilityMatrix, str]:
     """Read a client availability trace. Return a boolean matrix (rounds, clients) and a description for the user.
 
-    The trace is a CSV file with the columns client, start_s and end_s, FedScale's availability file, or a file from
-    `fedsim schedule`.
+    The trace is a CSV file with the columns client, start_s and end_s, FedScale's availability file, or a file written
+    by `fedsim schedule`.
 
-    `round_s` is the length of a round in seconds. The default is the largest whole number that divides all times in the
-    trace. If there is no such number, or it gives too many rounds, the default is a thousandth of the
-    trace's duration.
+    `round_s` is the length of a round in seconds. By default, it is the greatest common divisor of all times in the
+    trace. If that does not exist or gives too many rounds, the trace is divided into 1,000 rounds.
     """
     if path.suffix.lower() == ".npz":
         if round_s is not None:

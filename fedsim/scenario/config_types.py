@@ -28,22 +28,22 @@ from fedsim.plugins.extension_point import ExtensionPoint
 
 @dataclass(frozen=True)
 class ValuesAllowedForKey:
-    """The kinds of values that a scenario key accepts: config mappings, lists of them, plain values or plugins.
+    """Describes which values a scenario key accepts: a nested section, a list of sections, a plain value or a plugin.
 
-    A tag is the value of a key such as `kind` or `name`, which selects one of several config classes.
-
+    A section can select one of several config classes by a *tag*. For example, in `engine: {kind: ray}`, the tag is
+    `ray` and the tag key is `kind`.
 
     Attributes
     ----------
-    tag_key, config_classes : the key that holds the tag, and the config classes by tag. A single class without a tag
-        has `tag_key=None` and is stored under "".
-    item_type, sequence_type : for a list of mappings, the type of the items and the type of the list.
-    leaf_type : the type of all other allowed values, or None.
-    length_constraints : the constraints on the length of a list of mappings.
-    extension_point : the extension point, if the key accepts plugins.
-    name_expander : a function that expands a shorthand such as `fedavg` into its mapping.
-    default_tag : the tag to assume if a mapping has none. It is the tag of the key's default.
-    allows_config : whether the key allows a config mapping or a list of them.
+    tag_key : the key that holds the tag, or None if the section has only one config class.
+    config_classes : the config class for each tag. If there is no tag key, the only class is stored under "".
+    item_type, sequence_type : for a list of sections, the type of the items and the type of the list.
+    leaf_type : the type of the allowed plain values, or None.
+    length_constraints : the limits on the length of a list of sections.
+    extension_point : describes the plugins that the key accepts, if any.
+    name_expander : a function that expands a shorthand such as `fedavg` into `{name: fedavg}`.
+    default_tag : the tag to assume if a section has none. It comes from the key's default value.
+    allows_config : whether the key accepts a section or a list of sections.
     """
 
     tag_key: str | None = None
@@ -63,7 +63,8 @@ class ValuesAllowedForKey:
     def choose_config_class(self, mapping: Mapping[str, Any], folder: str) -> type | None:
         """Return the config class that a scenario section selects by its `kind` or `name`, or None if there is none.
 
-        For example, `{kind: ray}` selects `RayEngine`. Plugin paths are resolved against `folder`.
+        For example, the section `engine: {kind: ray}` selects the class `RayEngine`. If the section names a plugin file
+        by a relative path, the path starts at `folder`.
         """
         if self.config_classes is None:
             return None
@@ -87,11 +88,8 @@ class ValuesAllowedForKey:
         return self.extension_point is not None and self.extension_point.is_plugin_name(name)
 
     def expand_shorthand_name(self, name: Any) -> Mapping[str, Any] | None:
-        """Expand a scenario shorthand such as `fedavg` to `{name: fedavg}`. Return None if the value is no shorthand.
-
-        Some scenario keys also accept ordinary strings. For such a key, a string is expanded only if it names a config
-        class or a plugin.
-        """
+        """Expand a scenario shorthand such as `fedavg` to `{name: fedavg}`. Return None for any other value."""
+        # If the key also accepts ordinary strings, a string is expanded only if it names a config class or a plugin.
         if self.name_expander is None or not isinstance(name, str):
             return None
         known = self.leaf_type in (None, NoneType) or name in (self.config_classes or {})

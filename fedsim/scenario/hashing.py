@@ -40,7 +40,7 @@ def hash_input_files(scenario: Scenario, known: Sequence[HashedInputFile] = ()) 
     Parameters
     ----------
     scenario : the scenario whose files are read.
-    known : the inputs that a stored run recorded, if the result will be compared with that run.
+    known : the file hashes that an earlier run recorded. Pass them if the result will be compared with that run.
 
     Returns
     -------
@@ -75,8 +75,8 @@ def scenario_hash(scenario: Scenario, inputs: Sequence[HashedInputFile] | None =
     Parameters
     ----------
     scenario : the scenario to hash.
-    inputs : the scenario's input files, already hashed. With None, they are read. With `()`, the file names are hashed
-        instead of the contents, as in release 0.1.
+    inputs : the hashes of the scenario's input files. By default, the files are read and hashed. Pass an empty tuple
+        to hash only the file names, as release 0.1 did.
 
     Returns
     -------
@@ -100,8 +100,11 @@ def scenario_hash(scenario: Scenario, inputs: Sequence[HashedInputFile] | None =
 def list_current_and_legacy_hashes(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> tuple[str, str, str]:
     """Return all hashes that can identify a stored run of a scenario, including those of earlier fedsim releases.
 
-    They are the current scenario hash, a variant that hashes the names of input files instead of their contents, and
-    the hash that release 0.1 computed.
+    There are three hashes:
+
+    - the current scenario hash;
+    - the same hash, computed from the names of the input files instead of their contents;
+    - the hash that release 0.1 computed.
     """
     by_name = _collect_hashed_settings(scenario, ())
     release_0_1 = dict(by_name)

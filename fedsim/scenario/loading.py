@@ -492,11 +492,8 @@ def _replace_references_with_python_objects(node: Node, path: tuple[str, ...]) -
 
 
 def _get_nested_value_at_key_path(value: Any, path: Sequence[str], location: SourceLocation) -> Any:
-    """Return the value at a scenario key path inside nested dicts, lists or objects, or None if there is none.
-
-    The path can end in a key that selects a plugin, such as `name` or `kind`. The result is then the user's plugin
-    object.
-    """
+    """Return the value at a scenario key path inside nested dicts, lists or objects, or None if there is none."""
+    # If the path ends in a key that selects a plugin, such as `name` or `kind`, the result is the user's plugin object.
     if not path:
         return value
     name = path[0]

@@ -26,15 +26,15 @@ from fedsim.scenario.yaml_tree import (
 def merge_yaml_trees(
     base: Node, override: Node, annotation: Any, report: ValidationContext, path: tuple[str, ...] = ()
 ) -> Node:
-    """Merge two parsed YAML values, with `override` taking precedence. Mappings are merged key by key.
+    """Merge two parsed YAML values, with `override` taking precedence over `base`. Mappings are merged key by key.
 
     Special cases:
 
-    - A mapping that selects another member of a tagged union (`kind: ray` over `kind: serial`) keeps only the options
-      that both members have with the same type, such as `nodes`.
-    - A mapping whose keys are all indices changes single items of a list (`--set model.hidden.0=32`).
-    - A shorthand such as `strategy: fedavg` is merged as the mapping that it abbreviates.
-    - A Python object replaces the base.
+    - If the override changes a section's `kind` or `name`, an old option is kept only if the new choice has it too,
+      with the same type. For example, `engine.nodes` is kept when the engine changes from `serial` to `ray`.
+    - If the override's keys are list indices, only those items change, as in `--set model.hidden.0=32`.
+    - A shorthand such as `strategy: fedavg` is expanded to `strategy: {name: fedavg}` before the merge.
+    - If the override is a Python object, such as a model, it replaces the old value.
     """
     if (
         isinstance(base, ListNode)
@@ -155,11 +155,11 @@ def drop_superseded_overrides(values: Sequence[tuple[str, Node]]) -> list[tuple[
 
 
 def find_keys_selecting_config_class(dotted: str, node: Node, get_type: Callable[[str], Any]) -> Iterator[str]:
-    """Yield the scenario keys at which an override chooses the `kind` or `name` of a section.
+    """Yield the key of each scenario section whose `kind` or `name` an override sets.
 
-    For example, the override `engine={kind: ray}` does this at `engine`. `get_type` returns the type annotation of a
-    dotted key.
+    For example, the override `engine={kind: ray}` yields the key `engine`.
     """
+    # `get_type` returns the type annotation of a dotted key.
     annotation = get_type(dotted)
     allowed = get_values_allowed_by_annotation(annotation)
     expanded = expand_shorthand_to_mapping(node, allowed)

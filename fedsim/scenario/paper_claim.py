@@ -22,9 +22,14 @@ RoundSelector = Annotated[int, Ge(1)] | Literal["best"] | None
 class Claim:
     """A paper's claim that one strategy's metric is above, below or close to a baseline, which fedsim can test.
 
-    `of` names the strategy. The baseline is a fixed number, or another strategy's metric multiplied by the factor
-    `times`. `by` is the margin. For each seed, let d be the strategy's metric minus the baseline. `above` claims d >
-    by, `below` claims d < -by, and `within` claims -by <= d <= by.
+    The option `of` names the strategy. The baseline is a fixed number or the metric of another strategy. The option
+    `times` multiplies that other strategy's metric by a factor, and the option `by` sets a margin.
+
+    For each seed, let d be the strategy's metric minus the baseline. There are three kinds of claim:
+
+    - `above`: d > margin.
+    - `below`: d < -margin.
+    - `within`: |d| <= margin.
     """
 
     says: Annotated[str, MinLen(1)]
@@ -52,7 +57,7 @@ class Claim:
 
     @property
     def comparison_kind(self) -> ComparisonKind:
-        """Whether a paper claims that a metric is "above", "below" or "within" a margin of its baseline."""
+        """How a paper's claim compares a metric with its baseline: "above", "below" or "within" (close to it)."""
         return "above" if self.above is not None else "below" if self.below is not None else "within"
 
     @property

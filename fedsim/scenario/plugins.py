@@ -23,7 +23,7 @@ _objects_by_run: dict[str, ObjectFingerprints] = {}
 
 
 def find_plugins(scenario: Scenario) -> dict[str, PluginRef]:
-    """Return the plugins of a scenario by dotted key."""
+    """Return a dict that maps each dotted scenario key that names a plugin to that plugin."""
     return {key: config.plugin_ref for key, config in _find_plugin_configs(scenario, ())}
 
 
@@ -101,10 +101,11 @@ def run_used_same_plugin_objects(run: object, scenario: Scenario) -> bool:
 
 
 def collect_plugin_sources(scenario: Scenario) -> dict[str, Path]:
-    """Return the Python files of a scenario's plugins, keyed by the relative path of their copies in the run folder.
+    """Return the Python files of a scenario's plugins, so that they can be copied into the run folder.
 
-    If two different files have the same path, the second is placed in a subfolder named after its scenario key.
+    The result maps each copy's relative path to the original file.
     """
+    # If two different files would get the same path, the second goes into a subfolder named after its scenario key.
     sources: dict[str, Path] = {}
     for key, plugin_ref in find_plugins(scenario).items():
         for role, path in plugin_ref.files.items():

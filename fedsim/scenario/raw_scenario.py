@@ -266,21 +266,17 @@ def _get_type_at_dotted_key(tree: Node, folder: str, dotted: str) -> Any:
 
 
 def _find_option_type(annotation: Any, node: Node, name: str, folder: str) -> Any:
-    """Return the type annotation of one option in a scenario section, or None if it is unknown.
-
-    An option's type can depend on the section's `kind`. If several types are possible, one that marks an input file
-    path is preferred, so that relative paths can be resolved.
-    """
+    """Return the type annotation of one option in a scenario section, or None if it is unknown."""
+    # An option's type can depend on the section's `kind`. If several types are possible, prefer one that marks an input
+    # file path, so that relative paths can be resolved.
     candidates = _list_possible_option_types(annotation, node, name, folder) if isinstance(node, MappingNode) else []
     return next(filter(get_input_path_marker, candidates), candidates[0] if candidates else None)
 
 
 def _list_possible_option_types(annotation: Any, keys: MappingNode, name: str, folder: str) -> list[Any]:
-    """Return the possible type annotations of the option `name` in a scenario section.
-
-    The type usually comes from the config class that the section selects, as `{kind: ray}` selects `RayEngine`. If that
-    class lacks the option, the types come from all config classes that the section allows.
-    """
+    """Return the possible type annotations of the option `name` in a scenario section."""
+    # The type usually comes from the config class that the section selects, as `{kind: ray}` selects `RayEngine`. If
+    # that class lacks the option, the types come from all config classes that the section allows.
     tags = {key: entry.node.value for key, entry in keys.entries.items() if isinstance(entry.node, ScalarNode)}
     chosen = get_values_allowed_by_annotation(annotation).choose_config_class(tags, folder)
     members = (
@@ -342,11 +338,11 @@ def _normalize_key_spellings(raw: RawScenario) -> RawScenario:
 
 
 def _keep_options_of_replaced_section(raw: RawScenario, key: str, node: Node) -> Node:
-    """Keep the still relevant options of a scenario section when an override replaces it with a Python object.
+    """Keep the options of a scenario section that still apply after an override replaces it with a Python object.
 
-    For example, the data partition is kept when the user passes a dataset object for `data`. Each kind of plugin
-    defines which options are kept.
+    For example, if the user passes a dataset object for `data`, the options that partition the data are kept.
     """
+    # The section's extension point defines which options are kept.
     known = get_config_keys(Scenario).get(key)
     allowed = get_values_allowed_by_annotation(known.annotation if known else None)
     existing = raw.tree.entries.get(key) if raw.tree is not None else None
@@ -409,7 +405,8 @@ def _copy_yaml_tree_with_location(node: Node, location: SourceLocation) -> Node:
 def apply_overrides(raw: RawScenario, values: Sequence[tuple[str, Node]]) -> RawScenario:
     """Return a copy of a parsed scenario with (dotted key, value) overrides applied.
 
-    A mapping that selects a config class, such as `{kind: ray}`, replaces the old value. Other mappings merge with it.
+    If the new value is a mapping, it is usually merged into the existing section. If it sets the section's `kind` or
+    `name`, as in `engine={kind: ray}`, it replaces the whole section.
     """
     if raw.tree is None:
         return raw
@@ -481,10 +478,11 @@ def _python_value_to_yaml_node(
     annotation: Any = None,
     extension_point: ExtensionPoint | None = None,
 ) -> Node:
-    """Convert a scenario value given in Python to the node tree that the YAML parser would produce.
+    """Convert a scenario value given in Python to the tree that the YAML parser would produce.
 
-    `extension_point` describes the plugins that the scenario key accepts, so that a user's plugin object is recognized.
+    A user's plugin object, such as a model, is stored in the tree without conversion.
     """
+    # The extension point describes the plugins that the scenario key accepts. It recognizes plugin objects.
     location = SourceLocation(DICT_FILE_NAME)
     if type(value) in SCALAR_TYPES:
         return ScalarNode(value, location)

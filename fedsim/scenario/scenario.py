@@ -221,10 +221,10 @@ class Scenario:
         return (self.memory.of or self.strategy.memory_of) == "gradient" and not self.client.has_constant_lr
 
     def count_nodes(self, num_clients: int) -> int:
-        """Return the number of nodes (groups of clients): `engine.nodes` if given, else min(4, num_clients).
+        """Return the number of nodes (groups of clients): `engine.nodes` if given, and by default min(4, num_clients).
 
-        Flower's built-in strategies need one node per client. For them, the default is `num_clients` if the number of
-        clients is known only after the data is loaded.
+        Flower's built-in strategies are an exception, because they need one node per client. If the scenario uses one
+        of them and does not state the number of clients, the default is `num_clients`.
         """
         if self.strategy.name == "stock" and self.num_clients is None:
             return self.engine.nodes or num_clients
@@ -233,8 +233,8 @@ class Scenario:
     def count_hosts(self, num_clients: int) -> int | Literal["auto"]:
         """Return the number of worker processes that train the clients.
 
-        It is `engine.hosts` if that is set. The default is 2, or 1 if all clients are in one group (node). For engines
-        other than `processes` and `ray`, the result is 1.
+        For the engines `processes` and `ray`, this is `engine.hosts`. It defaults to 2, or to 1 if there is only one
+        node (group of clients). For all other engines, the result is 1.
         """
         if not isinstance(self.engine, RayEngine | MultiprocessEngine):
             return 1

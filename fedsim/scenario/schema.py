@@ -180,16 +180,14 @@ def _list_alternative_key_spellings(cls: type) -> list[str]:
 
 
 def _add_description_and_default(schema: Schema, text: str | None, key: ConfigKeySpec, *, required: bool) -> Schema:
-    """Add the description and default value of a scenario key to the key's JSON Schema.
-
-    A `$ref` is wrapped in `allOf`, because JSON Schema draft 7 ignores keywords next to a `$ref`.
-    """
+    """Add the description and default value of a scenario key to the key's JSON Schema."""
     extra: Schema = {"description": text} if text else {}
     if not required:
         default = serialize_config_value(key.factory() if key.factory else key.default)
         extra |= {"default": default} if default is not None else {}
     if not extra:
         return schema
+    # Wrap a `$ref` in `allOf`, because JSON Schema draft 7 ignores keywords next to a `$ref`.
     return {"allOf": [schema], **extra} if "$ref" in schema else {**schema, **extra}
 
 
@@ -226,10 +224,8 @@ def _build_scenario_key_schema(
 
 @lru_cache(maxsize=1024)
 def _scalar_or_list_schema_to_json(validator: TypeAdapter[Any]) -> str:
-    """Return the JSON Schema of a plain scenario value, such as a number or a list of strings, as JSON text.
-
-    The result is cached as text, so that each caller parses its own copy.
-    """
+    """Return the JSON Schema of a plain scenario value, such as a number or a list of strings, as JSON text."""
+    # The result is cached. Returning text makes each caller parse its own copy, which it can then modify.
     return json.dumps(validator.json_schema())
 
 
@@ -247,7 +243,7 @@ def _build_schema_for_omitted_kind(
 
 
 def _select_plugin_configs(allowed: ValuesAllowedForKey, plugin_classes: PluginClasses) -> list[type]:
-    """Return the plugin config classes that can be used for a given scenario key."""
+    """Return the config classes of those plugins that a given scenario key accepts."""
     return [
         cls
         for cls in plugin_classes

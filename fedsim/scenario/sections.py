@@ -214,8 +214,10 @@ def _is_host_and_port(text: str) -> bool:
 class AutoEngine:
     """Choose the faster engine: one process for a small run, or else worker processes on this machine.
 
-    fedsim chooses when the run starts, from the cores, the GPUs and the predicted work, and reports its choice. With an
-    `address` or `gpus_per_host` it chooses Ray. A GPU rounds differently, so it is used only if `device` asks for it.
+    fedsim chooses when the run starts, and reports its choice. The choice depends on the available cores and GPUs, and
+    on the predicted amount of training. If the option `address` or `gpus_per_host` is set, fedsim uses Ray.
+
+    A GPU is used only if the option `device` asks for it, because its results differ slightly from those of a CPU.
 
     This is the default engine. For example: `engine: {kind: auto, device: cuda}`.
     """

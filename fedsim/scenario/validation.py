@@ -102,10 +102,11 @@ class ValidationContext:
 def validate_yaml_node(
     node: Node, annotation: Any, path: KeyPath, key_location: SourceLocation, report: ValidationContext
 ) -> Any:
-    """Validate a parsed YAML node against a type annotation. Return its value, or INVALID after reporting errors.
+    """Validate a parsed YAML value against a type annotation, and return it as a Python value.
 
-    Missing keys are reported at `key_location`, the location of the node's own key.
+    If the value is invalid, the errors are added to `report` and the marker `INVALID` is returned.
     """
+    # A missing key has no location in the file, so it is reported at `key_location`, the key of its section.
     if is_unparsable_yaml_value(node):
         return INVALID
     allowed = get_values_allowed_by_annotation(annotation)
@@ -199,11 +200,18 @@ def validate_section_keys(
     complete: bool = True,
     others: Mapping[str, type] | None = None,
 ) -> tuple[dict[str, Any], bool]:
-    """Validate each key of a scenario section. Return the values, and a flag that no key is unknown or missing.
+    """Validate each key of a scenario section, and add any errors to `report`.
 
-    An invalid value is returned as INVALID. Set `complete` to False if a syntax error cut the YAML text short; missing
-    keys are then not reported. `others` holds the config classes of the section's other kinds, so that an error can say
-    where an unknown key belongs.
+    Parameters
+    ----------
+    complete : False if a syntax error cut the YAML text short. Missing keys are then not reported.
+    others : the config classes that a different `kind` or `name` would select for this section. If one of them has
+        an unknown key as an option, the error message says so.
+
+    Returns
+    -------
+    The values by key, and a boolean that is True if no key is unknown or missing. Each invalid value is replaced with
+    the marker `INVALID`.
     """
     unknown = [(name, entry.key_location) for name, entry in node.entries.items() if name not in known]
     for name, location in unknown[:MAX_UNKNOWN_KEYS]:
@@ -457,11 +465,9 @@ def _collect_validation_errors(text: str, annotation: Any) -> list[ErrorDetails]
 
 
 def _get_validation_error_depth(value: Any, errors: Sequence[ErrorDetails]) -> int:
-    """Return the nesting depth of the outermost validation error in a scenario value.
-
-    If a key allows several types and none fits, fedsim reports the errors of the type with the greatest depth. That
-    type matched the most of the value, so the user probably meant it.
-    """
+    """Return the nesting depth of the outermost validation error in a scenario value."""
+    # If a key allows several types and none fits, fedsim reports the errors of the type with the greatest depth. That
+    # type matched the most of the value, so the user probably meant it.
     return min((len(_get_error_key_path(value, error["loc"])) for error in errors), default=0)
 
 

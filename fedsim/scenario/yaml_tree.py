@@ -138,9 +138,9 @@ def normalize_key_spelling(
 ) -> MappingNode:
     """Replace alternative key spellings in a scenario section with the standard ones: `normalize` -> `normalise`.
 
-    The valid keys depend on the section's `kind` or `name`, which `tags` can supply. A key that is given in both
-    spellings is left unchanged, so that validation reports it.
+    A key that is given in both spellings is left unchanged, so that validation reports the duplicate.
     """
+    # The valid keys depend on the section's `kind` or `name`. If the section lacks that key, `tags` can supply it.
     if not ALIASES.keys() & node.entries.keys():
         return node
     cls = allowed.choose_config_class({**_get_scalar_values_by_key(node), **(tags or {})}, folder)

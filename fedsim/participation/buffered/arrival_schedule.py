@@ -96,10 +96,8 @@ def list_client_ids_of_jobs(jobs: tuple[TrainingJob, ...]) -> Ids:
 
 
 def add_server_step_to_schedule_hash(running: ScheduleHash, step: ServerStep) -> None:
-    """Add one step of an asynchronous server to the running hash that identifies its schedule.
-
-    The hashed values are the number of client updates and each update's (client, model version), as int64.
-    """
+    """Add one step of an asynchronous server to a running hash that identifies the order of client arrivals."""
+    # The hashed values are the number of client updates and each update's (client, model version), as int64.
     numbers = [len(step.arrived), *(number for job in step.arrived for number in (job.client, job.version))]
     running.add_encoded_round(np.array(numbers, "<i8").tobytes())
 
@@ -113,9 +111,9 @@ def hash_arrival_schedule(schedule: UpdateArrivalSchedule, rounds: int) -> Sched
 
 
 class AsyncServerStepCursor:
-    """Iterates over an asynchronous server's schedule and tracks the training jobs that are still running.
+    """Iterates over the steps of an asynchronous server, and tracks the client training jobs that are still running.
 
-    Moving backward replays the schedule from its start.
+    Returning to an earlier step is slow, because all steps are replayed from the first one.
 
     Attributes
     ----------

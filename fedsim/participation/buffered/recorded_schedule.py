@@ -13,14 +13,11 @@ from fedsim.participation.buffered.arrival_schedule import ServerStep, TrainingJ
 
 @dataclass(frozen=True, eq=False)
 class RecordedAsyncSchedule:
-    """A fixed list of the aggregation steps of an asynchronous server, which is replayed instead of simulated.
-
-    `scenario_key` names the setting that supplied the list, for error messages.
-    """
+    """A fixed list of the aggregation steps of an asynchronous server, which is replayed instead of simulated."""
 
     num_clients: int
     recorded_steps: tuple[ServerStep, ...]
-    scenario_key: str
+    scenario_key: str  # The setting that supplied the list, for error messages.
 
     def steps(self) -> Iterator[ServerStep]:
         """Yield the aggregation steps of an asynchronous server from a fixed, recorded schedule.

@@ -15,10 +15,10 @@ from fedsim.participation.buffered.recorded_schedule import RecordedAsyncSchedul
 
 
 class AsyncCohortLookahead:
-    """Provides sample cohorts of an asynchronous server by looking ahead at the next steps of its schedule.
+    """Looks ahead at which clients' updates an asynchronous server will aggregate in its next `count` steps.
 
-    The schedule lists which clients' updates the server aggregates in each step, and these clients form one cohort. A
-    finite schedule restarts from its first step when it ends.
+    The clients of each future step serve as one random sample of the current step's cohort. If the server replays a
+    finite list of steps, the look-ahead continues from the first step after the last one.
     """
 
     def __init__(self, schedule: UpdateArrivalSchedule, count: int) -> None:
@@ -33,10 +33,10 @@ class AsyncCohortLookahead:
         self._num_steps_read = 0
 
     def sample(self, step: int) -> list[Cohort]:
-        """Return the cohorts that an asynchronous server aggregates in `count` consecutive steps, starting at `step`.
+        """Return the cohorts that an asynchronous server aggregates in server step `step` and the steps right after it.
 
-        The cohorts stand in for random samples of the cohort at `step`, so all of them carry `step` as their round
-        number.
+        The caller treats these cohorts as random samples of the cohort of `step`. Each one is therefore labeled with
+        the round number `step`.
         """
         last = step + self._count - 1
         if self._num_steps_read > last:

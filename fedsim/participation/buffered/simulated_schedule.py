@@ -38,14 +38,16 @@ MAX_EVENTS_WITHOUT_UPDATE = 100_000
 
 @dataclass(frozen=True, eq=False)
 class SimulatedAsyncSchedule:
-    """An endless schedule for an asynchronous server, simulated from the clients' speeds and availability.
+    """Simulates when client updates arrive at an asynchronous server, from the clients' speeds and availability.
+
+    The simulation can produce any number of server steps.
 
     Attributes
     ----------
     server : the scenario's `server:` section.
-    process : gives the available clients of each round of `server.round_s` seconds.
-    clock : gives the seed, the jitter and the deadline.
-    durations : (N,) each client's seconds from dispatch to arrival, without jitter.
+    process : decides which clients are available. Availability changes every `server.round_s` simulated seconds.
+    clock : the virtual clock, which holds the seed, the deadline and the random variation of training times.
+    durations : (N,) the seconds that each client needs to download, train and upload, without random variation.
     faults : the probabilities of injected faults, if any.
     """
 
@@ -89,7 +91,7 @@ class _IdleClientPool:
         self._pool[: self.size] = idle_ids
 
     def advance_to_round(self, round: int) -> None:
-        """Update the pool of idle clients to match client availability in a later round. Earlier rounds are ignored."""
+        """Update the pool of idle clients to match client availability in a round, unless that round has passed."""
         if self.varies_by_round and round > self.round:
             self._load_available_clients(round)
 

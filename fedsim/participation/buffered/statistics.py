@@ -73,9 +73,10 @@ def summarize_staleness(histogram: Ids) -> dict[str, Any]:
 def arrival_statistics_to_dict(
     stats: UpdateArrivalStatistics, target: Vector, effective: Vector | None
 ) -> dict[str, Any]:
-    """Return the statistics of an asynchronous schedule as a dict for participation.json.
+    """Return the statistics of client arrivals at an asynchronous server, as a dict for participation.json.
 
-    `target` holds each client's weight in the objective, and `effective` the weight that its updates actually get.
+    The argument `target` holds each client's weight in the objective. The argument `effective` holds the weight that
+    each client's updates actually got.
     """
     return {
         "clients": len(stats.arrivals),

@@ -12,7 +12,9 @@ from fedsim.participation.modulations.config import Modulation
 
 @cache
 def get_catalog() -> dict[str, type[Modulation]]:
-    """Return the config classes of the built-in patterns for `participation.modulate`, by name.
+    """Return a dict from the name of each built-in modulation, such as `sine`, to its config class.
+
+    A modulation varies the participation probabilities over time. It is set under `participation.modulate`.
 
     >>> sorted(get_catalog())
     ['interleaved', 'sine', 'staircase']

@@ -35,7 +35,10 @@ class Modulation(ABC):
 
     @abstractmethod
     def compute_probability_multiplier(self, round: int) -> float:
-        """Return the factor in (0, 1] that multiplies the participation probabilities in a round (counted from 1)."""
+        """Return the factor in (0, 1] that multiplies the participation probabilities in the given round.
+
+        The first round has the number 1.
+        """
 
     def compute_client_keep_probability(self, probabilities: Vector | None, round: int) -> Any:
         """Return the probability that an available client still takes part in a round, as one number or one per client.
@@ -88,10 +91,11 @@ class Modulation(ABC):
 
 @dataclass(frozen=True, eq=False)
 class TimeVaryingParticipation:
-    """Makes participation vary over time by dropping clients at random from the cohorts of another process.
+    """Makes participation vary over time by randomly dropping clients that another participation process selects.
 
-    If client i should have the probability p_i(t) <= p_i in round t, it is kept with probability p_i(t) / p_i. This
-    works for any wrapped process, and independent clients stay independent.
+    Suppose that the other process selects client i with probability p_i, and that the desired probability in round t is
+    p_i(t) <= p_i. A selected client is then kept with probability p_i(t) / p_i. This works for any process. Clients
+    that take part independently of each other remain independent.
     """
 
     seed: int
@@ -120,11 +124,8 @@ class TimeVaryingParticipation:
 
     @property
     def period(self) -> int | None:
-        """The number of rounds after which the time-varying participation probabilities repeat, or None if unknown.
-
-        It is the common period of the underlying participation process and of the pattern, such as a sine wave, that
-        scales its probabilities.
-        """
+        """The number of rounds after which the time-varying participation probabilities repeat, or None if unknown."""
+        # Both the wrapped process and the pattern that scales its probabilities, such as a sine wave, must repeat.
         return periodicity.compute_common_period(
             [periodicity.get_participation_period(self.inner), self.modulation.period]
         )
@@ -142,12 +143,12 @@ class TimeVaryingParticipation:
 
     @cached_property
     def probabilities(self) -> Vector | None:
-        """Each client's time-varying participation probability, averaged over all rounds, or None if it is unknown.
+        """Each client's time-varying participation probability, averaged over all rounds.
 
-        A periodic pattern, such as a sine wave, scales the probabilities of an underlying participation process. If
-        that process is periodic too, the two can be correlated, so the average is computed round by round. The result
-        is None if that would take too long, or if the probabilities of single rounds are unknown.
+        The result is None if the probabilities are unknown or the average would take too long to compute.
         """
+        # A periodic pattern, such as a sine wave, scales the probabilities of the wrapped process. If that process is
+        # periodic too, the two can be correlated. The average then needs the probabilities of every single round.
         if self._unmodulated_probabilities is None:
             return None
         closed_form = self.modulation.compute_mean_probabilities(self._unmodulated_probabilities)

@@ -32,9 +32,10 @@ class Interleaved(Modulation):
         return Sine(period=self.period, amplitude=self.amplitude).compute_probability_multiplier(round)
 
     def compute_client_keep_probability(self, probabilities: Vector | None, round: int) -> Any:
-        """Return the probability that each available client still takes part in a round, following a sine wave.
+        """Return the probability that each available client still takes part in a round.
 
-        It is 0 for a client whose participation probability times the sine wave is below `cutoff`.
+        This probability follows a sine wave over the rounds, which scales down the client's participation probability.
+        If the scaled probability would fall below the threshold `cutoff`, the result for that client is 0.
         """
         assert probabilities is not None, "checked when the process is built"
         factor = self.compute_probability_multiplier(round)

@@ -44,12 +44,12 @@ class CohortIntersectionProcess:
 
     @cached_property
     def probabilities(self) -> Vector | None:
-        """Each client's probability of being selected by every participation process in `all_of`, or None if unknown.
+        """Each client's probability of being selected by all of the combined participation processes.
 
-        This is usually the product of the client's probabilities in those processes. Periodic processes whose periods
-        share a factor can be correlated, so the probability is then averaged round by round over their common period.
-        The result is None if that would take too long.
+        The result is None if the probabilities are unknown or would take too long to compute.
         """
+        # This is usually the product of the client's probabilities in the processes. Periodic processes whose periods
+        # share a factor can be correlated, so their product is averaged round by round over the common period.
         if periodicity.are_periodic_patterns_uncorrelated(
             [periodicity.get_participation_period(part) for part in self.parts]
         ):

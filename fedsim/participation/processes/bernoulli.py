@@ -22,7 +22,7 @@ from fedsim.participation.distributions import (
 class BernoulliProcess:
     """Samples each client independently in each round, with the client's own participation probability.
 
-    For a fixed seed, raising a client's probability only adds rounds in which that client takes part.
+    With the same seed and a higher probability, a client takes part in the same rounds plus some more.
     """
 
     seed: int
@@ -36,11 +36,11 @@ class BernoulliProcess:
 
     @cached_property
     def sampling_thresholds(self) -> BernoulliThresholds:
-        """The clients' participation probabilities, converted to thresholds for the raw output of the random generator.
+        """The clients' participation probabilities, converted to integer thresholds for faster sampling.
 
-        A client takes part in a round if its random number is below its threshold. This is faster than converting the
-        random numbers to floats.
+        In each round, every client draws a random integer, and takes part if that integer is below its threshold.
         """
+        # Comparing the generator's raw output is faster than converting it to floats first.
         return BernoulliThresholds.from_probabilities(self.probabilities)
 
     def cohort(self, round: int) -> Ids:

@@ -59,13 +59,15 @@ class CyclicProcess:
 class Cyclic(ParticipationWithProbabilities):
     """Each client is available for a fixed window of consecutive rounds in every period, like day and night.
 
-    A client with probability p has a window of max(1, round(period * p)) rounds. `phase` sets where the window starts:
+    A client with participation probability p has a window of max(1, round(period * p)) rounds. The option `phase` sets
+    where the window starts:
 
     - `uniform`: anywhere in the period.
-    - `inactive` (as in FedAU's code): the window never covers the last round of a period. That round is empty, except
-      for clients that are always available.
-    - `turns` (as in the code of Crawshaw and Liu, NeurIPS 2024): K = period // window groups take turns. Client i of N
-      is in group floor(i K / N). When round 1 starts, a random number of rounds of the first window have passed.
+    - `inactive` (as in FedAU's code): the window never covers the last round of a period. Only clients that are always
+      available take part in that round.
+    - `turns` (as in the code of Crawshaw and Liu, NeurIPS 2024): the N clients form K = period // window groups, which
+      are available one after another. Client i is in group floor(i * K / N). The run starts at a random point in the
+      first group's window.
     """
 
     kind: Literal["cyclic"] = "cyclic"

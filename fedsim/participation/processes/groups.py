@@ -44,10 +44,9 @@ class ClientGroup:
 
 @dataclass(frozen=True)
 class ClientGroupsProcess:
-    """Combines the participants of several groups of clients, each of which has its own participation process.
+    """Combines the participants of several groups of clients, each of which has its own participation process."""
 
-    Group k has the client IDs from group_boundaries[k] to group_boundaries[k + 1] - 1.
-    """
+    # Group k has the client IDs from group_boundaries[k] to group_boundaries[k + 1] - 1.
 
     groups: tuple[ClientGroup, ...]
     parts: tuple[ParticipationProcess, ...]
@@ -103,8 +102,10 @@ def _concatenate_known_probabilities(parts: list[Vector | None]) -> Vector | Non
 class Groups(Participation):
     """The clients are split into groups, each with its own participation process and times to join and leave.
 
-    Give the groups by share or by size; one group may give neither and gets the rest. With shares, the boundaries are
-    at round(N * cumulative share). Rounds are counted from the start of the run for every group.
+    Each group gives either its `share` of the clients or its `size`. One group may omit both, and then gets the
+    remaining clients. Shares are converted to client IDs by rounding the cumulative share times the number of clients.
+
+    All groups count rounds from the start of the run, even if they join later.
     """
 
     kind: Literal["groups"] = "groups"

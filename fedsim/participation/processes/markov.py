@@ -19,16 +19,18 @@ from fedsim.participation.distributions import (
 
 
 class MarkovProcess:
-    """Simulates each client's availability as a two-state Markov chain. Rounds can be requested in any order.
+    """Simulates each client's availability as a two-state Markov chain. Rounds can be computed in any order.
 
-    Let A be the probability that an absent client returns, and D the probability that a present client leaves. Each
-    client draws one uniform number u per round. An absent client returns if u < A, and a present client stays if u < 1
-    - D.
-
-    After about log(clients) / (A + D) rounds, a client's state no longer depends on its starting state. To compute any
-    round, it is therefore enough to go back that far, or to the last requested round, or to round 1. This is coupling
-    from the past (Propp and Wilson 1996). Consecutive rounds cost one transition each.
+    In each round, an absent client returns with probability `p_return`, and a present client leaves with probability
+    `p_leave`.
     """
+
+    # Let A = p_return and D = p_leave. Each client draws one uniform number u per round. An absent client returns if u
+    # < A, and a present client stays if u < 1 - D.
+    #
+    # After about log(clients) / (A + D) rounds, a client's state no longer depends on its starting state. To compute
+    # any round, it is therefore enough to go back that far, or to the last computed round, or to round 1. This is
+    # coupling from the past (Propp and Wilson 1996). Consecutive rounds cost one transition each.
 
     def __init__(self, seed: int, probabilities: Vector, p_return: Vector, p_leave: Vector) -> None:
         self.seed = seed
@@ -77,10 +79,12 @@ class MarkovProcess:
 class Markov(ParticipationWithProbabilities):
     """Each client switches between available and unavailable according to its own two-state Markov chain.
 
-    Let p be the client's long-run probability of being available. It returns with probability A = `activation`, and
-    leaves with probability D = A (1/p - 1). If D would exceed 1, both are divided by D, which preserves p. The chain
-    starts from its stationary distribution. On average, a client is available for 1/D rounds and unavailable for 1/A
-    rounds. Its states k rounds apart have the correlation (1 - A - D)**k.
+    Let p be a client's long-run probability of being available. In each round, an unavailable client returns with
+    probability A, which is the option `activation`. An available client leaves with probability D = A * (1/p - 1). If D
+    would exceed 1, both A and D are divided by D, which preserves p.
+
+    The chain starts from its stationary distribution. On average, a client stays available for 1/D rounds and
+    unavailable for 1/A rounds. Its availability in two rounds that are k apart has the correlation (1 - A - D)**k.
     """
 
     kind: Literal["markov"] = "markov"

@@ -21,9 +21,10 @@ _ROUND_OFFSET = 2**40  # Outages can begin before round 1, but random keys must 
 class OutageProcess:
     """Simulates random outages, each of which makes a random group of clients unavailable for `duration` rounds.
 
-    Only the last `duration` rounds matter, so any round can be computed directly. Outages that began before round 1
-    count too, which makes the process stationary.
+    An outage may already be in progress when the run starts, so that round 1 has the same distribution as later rounds.
     """
+
+    # A round depends only on the outages of the last `duration` rounds, so any round can be computed directly.
 
     seed: int
     num_clients: int

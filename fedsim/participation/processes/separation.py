@@ -30,8 +30,8 @@ FULL_PARTICIPATION = Full()
 class MinParticipationGapProcess:
     """Samples `size` available clients per round, with at least `rounds` rounds between a client's participations.
 
-    The process stores the last round in which each client took part, so requesting rounds in increasing order is fast.
-    Requesting an earlier round repeats the simulation from round 1.
+    Each round depends on the earlier ones. Computing the rounds in increasing order is fast, but going back to an
+    earlier round repeats the simulation from round 1.
     """
 
     seed: int
@@ -74,21 +74,18 @@ class MinParticipationGapProcess:
     def period(self) -> int | None:
         """The number of rounds after which the clients' participation probabilities repeat, or None if it is unknown.
 
-        Clients must wait `rounds` rounds between participations. If every client takes part again right after that
-        wait, the period is `rounds`. The period is 1 if the probabilities are the same in every round.
+        The period is 1 if the probabilities are the same in every round.
         """
+        # If every client takes part again as soon as its mandatory wait ends, the period is the length of that wait.
         if isinstance(self.inner, FullParticipationProcess):
             return self.rounds if self.size * self.rounds >= self.num_clients else 1
         may_stay_away = self.inner.probabilities is not None and (self.inner.probabilities < 1).all()
         return 1 if periodicity.get_participation_period(self.inner) == 1 and may_stay_away else None
 
     def expected(self, round: int) -> Vector | None:
-        """Return each client's participation probability in one round, or None if it is unknown.
-
-        This is usually the client's long-run participation rate. An exception is the case in which every client takes
-        part again as soon as its mandatory waiting time ends. The cohorts are then fixed, so each probability is 0 or
-        1.
-        """
+        """Return each client's participation probability in one round, or None if it is unknown."""
+        # This is usually the client's long-run participation rate. But if every client takes part again as soon as its
+        # mandatory wait ends, the cohorts are fixed, and each probability is 0 or 1.
         if self.period == 1:
             return self.probabilities
         return (
@@ -99,12 +96,12 @@ class MinParticipationGapProcess:
 
     @cached_property
     def probabilities(self) -> Vector | None:
-        """Each client's long-run participation rate, if clients must wait `rounds` rounds between participations.
+        """Each client's long-run participation rate, if clients must wait a minimum time between participations.
 
-        If all N clients are available and `size` are sampled per round, the rate is exactly min(size / N, 1 / rounds).
-        Otherwise, it is estimated by simulating ESTIMATION_ROUNDS rounds with another seed, after a burn-in of `rounds`
-        rounds. The result is None if some client never took part in that simulation.
+        The rate is exact if all clients are always available. Otherwise, it is estimated by a simulation, and the
+        result is None if some client never took part in that simulation.
         """
+        # The simulation uses another seed. It covers ESTIMATION_ROUNDS rounds, after a burn-in of `self.rounds` rounds.
         if isinstance(self.inner, FullParticipationProcess):
             return np.full(self.num_clients, min(self.size / self.num_clients, 1.0 / self.rounds))
         assert self.estimation_process is not None, "it is set whenever there is no closed form"
@@ -118,12 +115,12 @@ class MinParticipationGapProcess:
 class Separation(Participation):
     """Sample up to `size` clients per round from those that last took part at least `rounds` rounds ago.
 
-    If a client takes part in rounds t < t', then t' - t >= rounds. This is the participation schema of Choquette-Choo
-    et al., "(Amplified) banded matrix factorization: a unified approach to private training", NeurIPS 2023.
+    If a client takes part in rounds t < t', then t' - t >= rounds. This pattern is from Choquette-Choo et al.,
+    "(Amplified) banded matrix factorization: a unified approach to private training", NeurIPS 2023.
 
-    If all N clients are always available, each has the participation rate min(size / N, 1 / rounds). The option `of`
-    can name another participation process that limits availability. The rates are then estimated by simulation, and
-    `fedsim participation` lists them.
+    By default, all N clients are always available, and each has the participation rate min(size / N, 1 / rounds). To
+    limit availability, give another participation process under the key `of`. The rates are then estimated by
+    simulation, and the command `fedsim participation` lists them.
     """
 
     kind: Literal["separation"] = "separation"

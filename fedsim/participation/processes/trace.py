@@ -21,15 +21,17 @@ from fedsim.tabular.numbers import DecimalMark
 
 @dataclass(frozen=True, eq=False)
 class AvailabilityTraceProcess:
-    """Replays recorded time windows of client availability, sampled at the start of each round.
+    """Replays a recorded trace of the time windows in which each client is available.
 
-    Round r starts at the time t = offset_s + (r - 1) round_s. A client is available if t lies in one of its windows
-    [start, end). If `cycle` is set, the trace restarts at the time `begin_s` after `length_s` seconds. `length_s` is
-    one number, or one per client.
-
-    The windows of all clients are stored together. Those of client `clients[k]` have the indices window_offsets[k] to
-    window_offsets[k + 1] - 1, and are sorted and disjoint.
+    A client takes part in a round if the round starts inside one of the client's windows. Round 1 starts at `offset_s`
+    seconds, and each round lasts `round_s` seconds. The trace can be repeated when it ends.
     """
+
+    # A window is [start, end). If `cycle` is set, the trace restarts at the time `begin_s` after `length_s` seconds.
+    # `length_s` is one number, or one per client.
+    #
+    # The windows of all clients are stored together. Those of client `clients[k]` have the indices window_offsets[k] to
+    # window_offsets[k + 1] - 1, and are sorted and disjoint.
 
     num_clients: int
     round_s: float
@@ -65,12 +67,15 @@ class AvailabilityTraceProcess:
 class Trace(Participation):
     """Client availability from a recorded trace, such as FedScale's device traces.
 
-    The file is a table with the columns client, start_s and end_s. Each row is one availability window
-    [start_s, end_s). Rows may be in any order, and a client's windows are merged if they touch or overlap. A client
-    without a window is never available. Round r uses the clients that are available at offset_s + (r - 1) * round_s.
+    The file is a table with the columns client, start_s and end_s. Each row is a time window [start_s, end_s) in which
+    a client is available. Rows may be in any order, and a client's windows are merged if they touch or overlap. A
+    client without a window is never available.
 
-    FedScale's `client_behave_trace` is read directly. Client i is its i-th device, and each device repeats its windows
-    after its own `finish_time`.
+    A round uses the clients that are available when it starts. Round 1 starts at `offset_s` seconds, and each round
+    lasts `round_s` seconds.
+
+    The file can also be FedScale's `client_behave_trace`. Client i is then the i-th device in that file. Each device's
+    windows repeat, with the period given in its `finish_time` field.
     """
 
     kind: Literal["trace"] = "trace"
@@ -187,11 +192,12 @@ def merge_availability_windows(clients: Ids, start: Vector, end: Vector) -> tupl
 
 
 def _running_max_per_group(group: Ids, values: Vector) -> Vector:
-    """Return the cumulative maximum of `values`, computed separately for each group. The group IDs must be sorted.
+    """Return the cumulative maximum of `values`, computed separately for each group.
 
-    It is used to merge each client's overlapping availability windows. The computation works on the integer ranks of
-    the values, so that no floating-point precision is lost.
+    `group` holds the group ID of each value, and must be sorted.
     """
+    # This is used to merge each client's overlapping availability windows. It works on the integer ranks of the values,
+    # so that no floating-point precision is lost.
     sorted_values, rank = np.unique(values, return_inverse=True)
     lifted = np.maximum.accumulate(group * len(sorted_values) + rank)
     return np.asarray(sorted_values[lifted - group * len(sorted_values)], dtype=np.float64)

@@ -20,9 +20,10 @@ from fedsim.participation.config import Participation
 class UniformProcess:
     """Samples `size` clients per round, uniformly and without replacement.
 
-    Each client gets a seeded random number, and the clients with the smallest numbers are selected. For a fixed seed,
-    raising `size` therefore only adds clients to a round.
+    With the same seed, a larger `size` selects the same clients plus some more.
     """
+
+    # Each client gets a seeded random number, and the clients with the smallest numbers are selected.
 
     seed: int
     num_clients: int
@@ -42,7 +43,7 @@ class UniformProcess:
 
     @property
     def fixed_size(self) -> int:
-        """The number of clients in every round. All sets of clients of this size are equally likely."""
+        """The number of clients that are sampled in every round, uniformly at random."""
         return self.size
 
     @property

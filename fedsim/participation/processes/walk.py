@@ -81,9 +81,9 @@ class RandomWalkTransitions:
         return row
 
     def move_walkers(self, x: Vector, positions: npt.NDArray[np.int64], numbers: Vector) -> npt.NDArray[np.int64]:
-        """Move each random walker (token) one step on the graph of clients, and return the clients that they reach.
+        """Move each random walk one step on the graph of clients, and return the clients that the walks reach.
 
-        Each token uses one of the given uniform random numbers.
+        `numbers` holds one uniform random number per walk, which picks the next client.
         """
         cumulative = np.cumsum(self.compute_move_probabilities(x, positions), axis=-1)
         # A row may sum to just below 1, so limit the choice to its last entry with positive probability.
@@ -95,9 +95,10 @@ class RandomWalkTransitions:
 class RandomWalkProcess:
     """A participation process in which random walks move over a graph of clients, and the visited clients train.
 
-    Each walk moves one step per round. To compute a round, the simulation continues from the nearest earlier cached
-    round.
+    Each walk moves to its next client once per round.
     """
+
+    # To compute a round, the simulation continues from the nearest earlier round in the cache.
 
     probabilities: None = None
 
@@ -155,12 +156,12 @@ class RandomWalkProcess:
 class Walk(Participation):
     """A random walk over a graph of clients selects one client per round, and avoids often visited clients (SA-SRRW).
 
-    A token moves from client to client, and the client that holds it is the round's only participant. `alpha` sets how
-    strongly visited clients are avoided; 0 gives the plain Metropolis walk. The participation probabilities of single
-    rounds are unknown, but in the long run all clients are visited equally often.
+    In each round, the walk moves along the graph, and the client that it reaches is the only participant. The option
+    `alpha` sets how strongly the walk avoids visited clients. With `alpha: 0`, it is a plain Metropolis-Hastings walk.
+    In the long run, all clients are visited equally often. The probabilities of single rounds are unknown.
 
-    With `strategy: {name: fedavg, normalise: participants}` and a `client.schedule` of kind `power`, this is the
-    algorithm of Hu, Doshi and Eun (ICLR 2024).
+    To get the algorithm of Hu, Doshi and Eun (ICLR 2024), also set `strategy: {name: fedavg, normalise: participants}`
+    and use a learning rate schedule (`client.schedule`) of kind `power`.
     """
 
     kind: Literal["walk"] = "walk"

@@ -40,11 +40,10 @@ _UNREADABLE = (zipfile.BadZipFile, zlib.error, EOFError, KeyError, NotImplemente
 
 @dataclass(frozen=True, eq=False)
 class SavedSchedule:
-    """The participants of each round, read from a schedule file and validated.
+    """The participants of each round, read from a file that `fedsim schedule` wrote, and validated."""
 
-    They are stored as a bit matrix (rounds by clients) that may be memory-mapped. `signature` is used to detect whether
-    the file was modified after validation.
-    """
+    # The participants are stored as a bit matrix (rounds by clients) that may be memory-mapped. `signature` is used to
+    # detect whether the file was modified after validation.
 
     rounds: int
     clients: int
@@ -54,12 +53,15 @@ class SavedSchedule:
     signature: FileSignature
 
     def get_round_participant_bitmask(self, round: int) -> npt.NDArray[np.uint8]:
-        """Return a round's participants as a bit mask with one bit per client. The schedule repeats at its end.
+        """Return a round's participants from a saved file, as a bit mask with one bit per client.
+
+        After the last round in the file, the rounds repeat from the first one.
 
         Raises
         ------
-        InputsChangedError : the file was modified in place after validation. Replacing or removing it is harmless.
+        InputsChangedError : the file was modified while the run was reading it.
         """
+        # Only a change in place matters. The memory map is not affected if the file is replaced or removed.
         if isinstance(self.matrix, np.memmap) and self._was_schedule_file_modified():
             raise InputsChangedError(f"participation.file: {self.path}: was modified while a run was reading it")
         return np.asarray(self.matrix[(round - 1) % self.rounds])

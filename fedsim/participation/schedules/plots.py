@@ -34,11 +34,14 @@ NOTE_STYLE: dict[str, Any] = {"loc": "right", "fontsize": 8.5, "fontweight": "no
 def write_schedule_plots(
     folder: Path, title: str, summary: ScheduleSummary, label_counts: Counts | None, rates: Vector
 ) -> list[Path]:
-    """Save the plots of a participation schedule, separately and together as participation.png. Return the paths.
+    """Save plots of which clients take part in each round, and return the paths of the files.
 
-    `label_counts` (clients, classes) holds each client's examples per class, and `rates` holds each client's
-    participation rate. Both must cover the same clients, which may be a sample. The plot of the labels is omitted if
-    the data has no labels.
+    Each plot gets its own file, and participation.png shows all of them. If the data has class labels, one plot shows
+    how participation shifts the class distribution. That plot uses two arguments, which must describe the same clients,
+    either all of them or a sample:
+
+    - `label_counts`: each client's number of examples per class, with shape (clients, classes).
+    - `rates`: each client's participation rate.
     """
     panels: dict[str, Callable[[Axes], None]] = {
         "presence": partial(draw_participation_heat_map, summary=summary),

@@ -151,10 +151,8 @@ def compute_label_shares(rates: Vector, label_counts: Counts) -> tuple[Vector, V
 
 
 def _compute_bin_sizes(total: int, parts: int) -> Vector:
-    """Return the bin sizes when `total` rounds or clients are divided into `parts` nearly equal bins.
-
-    Item k is in bin k * parts // total.
-    """
+    """Return the bin sizes when `total` rounds or clients are divided into `parts` nearly equal bins."""
+    # Item k is in bin k * parts // total.
     edges = -(-np.arange(parts + 1) * total // parts)
     return np.diff(edges).astype(np.float64)
 

@@ -76,9 +76,15 @@ def extract_compare_variants(
 ) -> tuple[MappingNode, tuple[UnvalidatedCompareEntry, ...], tuple[int, ...]]:
     """Split the entries of `compare:` into plain strategies and variants, which override other scenario keys.
 
-    Return the parsed scenario without the variants, the variants, and the original indices of the remaining strategies.
-    `sections` are the top-level keys of a scenario.
+    Returns
+    -------
+    A tuple of three items:
+
+    - the parsed scenario, with only the plain strategies left under `compare:`;
+    - the variants;
+    - the index that each plain strategy had in the original list.
     """
+    # `sections` describes the top-level keys of a scenario.
     listed = tree.entries.get("compare")
     if listed is None or not isinstance(listed.node, ListNode):
         return tree, (), ()

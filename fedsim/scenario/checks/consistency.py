@@ -51,8 +51,7 @@ def check_sections_are_compatible(sections: Mapping[str, Any]) -> ProblemIterato
 def _run_registered_checks(sections: Mapping[str, Any], *, per_strategy: bool) -> ProblemIterator:
     """Run the validation functions that apply to a scenario's settings, and yield (key path, error message) pairs.
 
-    Set `per_strategy` when validating one strategy of the `compare:` list. Only the functions that were registered with
-    `for_each_strategy` are then called.
+    With `per_strategy=True`, only the functions that must be repeated for each strategy under `compare:` are run.
     """
     for check in list_checks():
         if (per_strategy and not check.for_each_strategy) or any(
@@ -82,8 +81,12 @@ def run_section_validation_method(
 ) -> ProblemIterator:
     """Call a scenario section's own validation method, and yield its errors as (key path, error message) pairs.
 
-    `check` is that method, by default `config.find_problems_in`. It is called with `context`, which holds facts from
-    outside the section, such as the number of clients. `section` is the section's name in the key paths.
+    Parameters
+    ----------
+    section : the section's name, with which each key path starts.
+    config : the section's options.
+    context : the argument for the method. It holds facts from outside the section, such as the number of clients.
+    check : the method to call. The default is `config.find_problems_in`.
     """
     try:
         problems = list((check or config.find_problems_in)(context))

@@ -19,10 +19,8 @@ def check_node_count(data: Any, engine: Any) -> ProblemIterator:
 
 @register_check("engine.hosts")
 def check_host_count(data: Any, engine: Any) -> ProblemIterator:
-    """Reject more worker processes (`engine.hosts`) than there are client groups (nodes) to run on them.
-
-    This check applies if `engine.nodes` is not set, so that the number of nodes is the default.
-    """
+    """Reject more worker processes (`engine.hosts`) than there are client groups (nodes) to run on them."""
+    # This covers the default number of nodes. The engine's config checks an explicit `engine.nodes` itself.
     nodes = None if data.num_clients is None else min(DEFAULT_NODES, data.num_clients)
     if isinstance(engine.hosts, int) and engine.nodes is None and nodes is not None and engine.hosts > nodes:
         text = (
@@ -42,10 +40,8 @@ def reject_gossip_on_flower_engine(engine: Any, strategy: Any) -> ProblemIterato
 
 @register_check("engine.kind=flower")
 def reject_disk_storage_on_flower_engine(engine: Any, memory: MemoryOptions) -> ProblemIterator:
-    """Reject storing client updates on disk (`memory.tier: disk`) when running on Flower's simulation engine.
-
-    That engine keeps the stored updates in Flower's `Context` objects.
-    """
+    """Reject storing client updates on disk (`memory.tier: disk`) when running on Flower's simulation engine."""
+    # That engine keeps the stored updates in Flower's `Context` objects.
     if memory.tier == "disk":
         yield (
             ("memory", "tier"),
@@ -55,7 +51,8 @@ def reject_disk_storage_on_flower_engine(engine: Any, memory: MemoryOptions) -> 
 
 @register_check("engine.kind=flower")
 def reject_probe_on_flower_engine(engine: Any, probe: Any) -> ProblemIterator:
-    """Reject the bias and variance probe on Flower's engine, whose messages cannot carry the probe's requests."""
+    """Reject the bias and variance probe on Flower's simulation engine, which does not support it."""
+    # Flower's messages cannot carry the probe's requests.
     if probe is not None:
         yield ("probe",), "is not available on Flower's engine; use serial or ray, which give the same results"
 

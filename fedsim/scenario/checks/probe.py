@@ -83,10 +83,10 @@ def check_strategy_supports_probe(probe: Any, strategy: Any) -> ProblemIterator:
 
 @register_check("probe.family")
 def check_additional_probed_strategies(probe: Any) -> ProblemIterator:
-    """Check the additional strategies whose bias and variance the probe estimates (`probe.family`).
+    """Check the strategies under `probe.family`, whose bias and variance are estimated besides the run's own.
 
-    They must be linear in the client updates and have no drift correction, because the probe reuses the client updates
-    of the actual run for them.
+    These strategies do not train any clients. They are evaluated on the client updates of the actual run, so they must
+    be linear in those updates and must not use a client drift correction.
     """
     for number, rule in enumerate(probe.family):
         reason = ""

@@ -72,10 +72,8 @@ class ParsedHyperparameterSearch:
 
     @property
     def keys_sampled_from_ranges(self) -> dict[str, tuple[Any, ...]]:
-        """The dotted scenario keys that a hyperparameter search samples from a numeric range instead of a list.
-
-        The result is a dict from each key to its listed values, which is always an empty tuple for a range.
-        """
+        """The dotted scenario keys that a hyperparameter search samples from a numeric range instead of a list."""
+        # Each key maps to its listed values, like the keys of a sweep. A range lists no values, so the tuple is empty.
         return {key: () for key, axis in self.search_space.items() if isinstance(axis, SearchRange)}
 
 

@@ -29,8 +29,11 @@ F = TypeVar("F", bound=Callable[..., ProblemIterator])
 class ScenarioCheckCondition:
     """A condition on a scenario's settings that decides whether a validation check runs.
 
-    There are three kinds of condition: a section is present, a key has a non-empty value other than its default, or a
-    key equals `value`.
+    The condition requires one of the following:
+
+    - A section is present.
+    - A key has a non-empty value other than its default.
+    - A key has one specific value.
     """
 
     section: str
@@ -44,8 +47,12 @@ class ScenarioCheckCondition:
 class RegisteredScenarioCheck:
     """A registered function that validates a scenario, together with the conditions under which it runs.
 
-    The function runs if the scenario uses one of the settings in `triggers` and all `required_sections` are valid. With
-    `for_each_strategy`, it also runs for each strategy under `compare:`.
+    Attributes
+    ----------
+    function : the validation function.
+    required_sections : the scenario sections that the function reads. It runs only if all of them are valid.
+    triggers : conditions on the scenario's settings. The function runs only if at least one of them holds.
+    for_each_strategy : whether the function also runs for each strategy under `compare:`.
     """
 
     function: Callable[..., ProblemIterator]
@@ -55,12 +62,18 @@ class RegisteredScenarioCheck:
 
 
 def register_check(*triggers: str, for_each_strategy: bool = False) -> Callable[[F], F]:
-    """Return a decorator that registers a function to validate scenarios that use certain settings (the triggers).
+    """Return a decorator that registers a function to validate scenarios that use certain settings.
 
-    A trigger has the form `section`, `section.key`, `section.key=value` or `section.method()`. A method is called only
-    on concrete classes, not on the base classes in `fedsim.core.contracts`. With `for_each_strategy`, the check also
-    runs for each strategy under `compare:`.
+    Each argument in `triggers` is a condition. The function runs if a scenario meets one of them:
+
+    - `"section"`: the scenario has this section.
+    - `"section.key"`: the key has a non-empty value other than its default.
+    - `"section.key=value"`: the key has this value.
+    - `"section.method()"`: this method of the section's config returns a non-empty value.
+
+    With `for_each_strategy=True`, the function also runs for each strategy under `compare:`.
     """
+    # A trigger's method is called only if it is defined outside the base classes in `fedsim.core.contracts`.
 
     def register(check: F) -> F:
         check.__dict__["check"] = RegisteredScenarioCheck(

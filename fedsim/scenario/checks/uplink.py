@@ -23,9 +23,10 @@ def reject_compression_of_whole_models(uplink: Any, strategy: Any) -> ProblemIte
 
 @register_check("uplink", for_each_strategy=True)
 def reject_lossy_codec_with_fisher_weights(uplink: Any, strategy: Any) -> ProblemIterator:
-    """Reject lossy compression with Fisher-weighted averaging.
+    """Reject lossy compression with a strategy that weights each parameter by its Fisher information.
 
-    That strategy divides two sums entry by entry, and sparsification would keep different entries in each sum.
+    The server divides the weighted sum of the updates by the sum of the weights, entry by entry. Sparsification would
+    keep different entries in the two sums.
     """
     if getattr(strategy, "needs_fisher", False) and not uplink.is_lossless(HUGE_VECTOR_SIZE):
         text = f"{strategy.name} divides two sums entry by entry, but {uplink.codec} compresses them separately"

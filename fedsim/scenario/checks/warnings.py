@@ -101,7 +101,7 @@ def _find_ineffective_strategy_options(rule: Strategy) -> Iterator[tuple[str, st
 
 
 def _find_ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield (key path, reason) for each option without effect in the entries of `compare:`."""
+    """Yield (key path, reason) for each option that is set in an entry of `compare:` but has no effect."""
     variants = scenario.origin.variants if scenario.origin is not None else ()
     for variant in variants:
         for path, text in _find_ineffective_options(variant.scenario):
@@ -133,7 +133,8 @@ def find_warnings(scenario: Scenario, *, single_run: bool = False) -> Iterator[P
     Parameters
     ----------
     scenario : the scenario to check.
-    single_run : whether the scenario runs only once. If so, `sweep:` gets a warning and `compare:` is skipped.
+    single_run : whether the scenario runs once, and not as a study. A single run ignores the sections `sweep:` and
+        `compare:`, so the first causes a warning and the second is not checked.
 
     Yields
     ------

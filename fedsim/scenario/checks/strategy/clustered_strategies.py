@@ -41,7 +41,10 @@ def reject_clustering_on_flower_engine(engine: Any, strategy: Any) -> ProblemIte
 
 @register_check("client.app")
 def reject_clustering_with_flower_app(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
-    """Reject a Flower app if clients are assigned to clusters by training loss; fedsim cannot access the app's data."""
+    """Reject a Flower app if clustered learning groups the clients by their training loss.
+
+    fedsim cannot compute that loss, because it has no access to the app's data.
+    """
     if _is_clustered_strategy(strategy) and strategy.num_initial_models > 1:
         yield (
             ("client", "app"),

@@ -80,10 +80,8 @@ def _get_correction_needing_all_clients(strategy: Any) -> Any:
 
 
 def _rule_gives_same_model_as_fedavg(rule: Rule, correction: Correction) -> bool:
-    """Return whether an aggregation rule gives the same model as FedAvg if all clients take part.
-
-    Both are run with the given client drift correction on a small quadratic problem.
-    """
+    """Return whether an aggregation rule gives the same model as FedAvg if all clients take part."""
+    # Run both with the given client drift correction on a small quadratic problem.
     count = get_dry_run_client_count(rule)
     # The centers are far apart, so that a rule's small epsilon terms are negligible.
     centers = 1e6 * np.arange(count, dtype=np.float64)[:, None]
