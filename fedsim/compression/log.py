@@ -16,12 +16,14 @@ from fedsim.core.codec import Codec, Row
 class Log(Codec):
     """Logarithmic quantization: send the sign of each entry and the rounded logarithm of its magnitude.
 
-    With 8 bits per entry, the magnitudes can range from 4e-4 to 2600.
+    With 8 bits per entry, the magnitudes can range from 4e-4 to 2600. Magnitudes outside the range are clipped to it.
+    Within the range, the relative error is at most 6.45 % with 8 bits, and 3.2 % with 9 bits.
 
-    Zelikman et al., "Just one byte", arXiv 2306.10015. With s = 2^(bits - 5) and m = 2^(bits - 2) - 1, an entry x is
-    sent as its sign and p = clip(round(s ln |x|), -m, m), and decoded as sign(x) exp(p / s). Zero has its own code.
-    Within the range, the relative error is at most e^(1 / (2 s)) - 1: 6.45 % with 8 bits and 3.2 % with 9. Magnitudes
-    outside the range are clipped to it.
+    The option `bits` sets the scale s = 2^(bits - 5) and the highest level m = 2^(bits - 2) - 1. An entry x is sent as
+    its sign and the level p = clip(round(s ln |x|), -m, m). The server decodes it as sign(x) exp(p / s), so the bound
+    on the relative error is e^(1 / (2 s)) - 1. An entry of zero is sent exactly.
+
+    Reference: Zelikman et al., "Just one byte", arXiv 2306.10015.
 
     >>> Log(bits=9).compress(np.array([1.0, 3.7, -3.7, 0.0]), np.random.default_rng(0)).round(5).tolist()
     [1.0, 3.71545, -3.71545, 0.0]

@@ -16,10 +16,14 @@ from fedsim.core.codec import VALUE_BYTES, Codec, Row
 class Qsgd(Codec):
     """QSGD: unbiased stochastic quantization of each entry to a multiple of the vector's norm divided by `levels`.
 
-    Alistarh et al., "QSGD", NeurIPS 2017, section 3.1. With s = `levels` and u uniform in [0, 1), the entry x_j is
-    decoded as |x| sign(x_j) l/s, where l = floor(s |x_j| / |x| + u). For a vector x of length d, the variance of the
-    error is at most min(d/s^2, sqrt(d)/s) times |x|^2 (lemma 3.1). The norm takes 4 bytes, and each entry takes
-    ceil(log2(2 s + 1)) bits. The byte count does not use the paper's variable-length code.
+    Let x be a vector of length d with the norm |x|, and let s = `levels`. The entry x_j is rounded to the level
+    l = floor(s |x_j| / |x| + u), where u is a uniform random number in [0, 1). The server decodes the entry as
+    |x| sign(x_j) l/s. The variance of the error is at most min(d/s^2, sqrt(d)/s) times |x|^2.
+
+    The norm takes 4 bytes, and each entry takes ceil(log2(2 s + 1)) bits. The paper saves further bits with a
+    variable-length encoding, which fedsim does not simulate.
+
+    Reference: Alistarh et al., "QSGD", NeurIPS 2017, section 3.1 and lemma 3.1.
     """
 
     codec: Literal["qsgd"] = "qsgd"

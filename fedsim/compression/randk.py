@@ -22,9 +22,11 @@ from fedsim.core.codec import (
 class RandK(Codec):
     """Random-k sparsification: keep k of the d entries at random, scale them by d/k, and set the others to zero.
 
-    The entries are sampled without replacement. The codec is unbiased, with the relative variance d/k - 1 (Stich,
-    Cordonnier and Jaggi, NeurIPS 2018). With error feedback the entries are not scaled, so on average the fraction k/d
-    of the squared norm is preserved. Each kept entry takes 8 bytes for its value and index.
+    The entries are sampled without replacement. Each kept entry takes 8 bytes for its value and index. The result is
+    unbiased, and its variance is d/k - 1 times the vector's squared norm (Stich, Cordonnier and Jaggi, NeurIPS 2018).
+
+    If error feedback is turned on, the kept entries are not scaled. On average, the result then preserves the fraction
+    k/d of the vector's squared norm.
     """
 
     codec: Literal["randk"] = "randk"

@@ -24,15 +24,16 @@ _WEIGHT = re.compile(r"[-+]?\.?[0-9]|\{")
 def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDArray[np.int64]:
     """Read the edges of a graph from a text file or spreadsheet, as an array with two client ids per row.
 
-    In a text file, the ids may also be separated by spaces, and `#` starts a comment. A line may end with the empty
-    attribute dict `{}` that networkx writes. A header is optional. Edge weights are rejected, because the scenario's
-    option `mixing` determines the gossip weights.
+    A header is optional. In a text file, spaces may separate the ids, and `#` starts a comment. A line may end with
+    `{}`, which networkx writes for an edge without attributes. The file must not contain edge weights, because the
+    scenario's option `mixing` sets the weights with which clients average their models.
 
-    With `strict=False`, columns after the second and lines with only one column are ignored, as in release 0.1.
+    `strict=False` reads the file as leniently as fedsim 0.1 did. It ignores all columns after the second, and skips
+    lines with only one column.
 
     Raises
     ------
-    ScenarioError : a row is not an edge between two clients. The message locates the first twenty such rows.
+    ScenarioError : a row is not an edge between two clients. The message gives the lines of the first twenty such rows.
     """
     edges: list[list[int]] = []
     problems: list[Problem] = []

@@ -100,9 +100,8 @@ class Topology(ABC):
     def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the communication graph over all clients, for gossip training.
 
-        `key` is the random seed of the graph. Some topologies, such as random pairs of clients, use a different graph
-        in each round and are connected only when several rounds are combined. For them, `key` is the round number
-        instead.
+        For most topologies, `key` is the random seed of the graph. It is the round number for topologies that connect
+        the clients only over several rounds, such as one that forms new pairs of clients in each round.
         """
 
     def find_problems(self) -> Problems:
@@ -137,10 +136,8 @@ class Topology(ABC):
 def _generate_topology_graph(
     topology: Topology, seed: int, num_clients: int, folder: str, input_hash: str, number: int, allow_disconnected: bool
 ) -> Graph:
-    """Build a topology's graph, and redraw a random graph until it is connected. The result is cached.
-
-    `input_hash` is only a cache key, so that a changed edge list file is read again.
-    """
+    """Build the communication graph for gossip, and cache it. A random graph is redrawn until it is connected."""
+    # `input_hash` is used only as part of the cache key, so that a changed edge list file is read again.
     world = EnvironmentInfo(seed, num_clients, folder=folder)
     if topology.has_disconnected_rounds:
         return topology.draw(world, number)

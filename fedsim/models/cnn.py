@@ -47,7 +47,8 @@ class Cnn(NeuralNetwork):
     def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build the network, which maps images (batch, channels, height, width) to logits (batch, classes).
 
-        Borders are padded, so k poolings need images of at least 2^k on a side.
+        The padded convolutions keep the image size, and each pooling layer halves it. With k pooling layers, the images
+        must therefore be at least 2^k pixels high and wide.
         """
         from torch import nn
 

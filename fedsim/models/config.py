@@ -83,11 +83,10 @@ class Model(ABC):
         return None
 
     def resolve_files(self, folder: str) -> Model:
-        """Read the files that the model config names, such as initial weights, and return a config that includes them.
+        """Return a copy of this model config that also holds the content of its files, such as the initial weights.
 
-        The workers receive this copy of the config, so they need not read the files.
-
-        Relative paths start at `folder`.
+        Worker processes receive the copy, so they need not read the files themselves. File paths in the config are
+        relative to `folder`.
         """
         return self
 

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 class HuggingFace(CustomModel):
     """A pretrained model of the transformers library, with its own tokenizer or image processor.
 
-    It needs the extra `huggingface`. The content of the model's files is part of the scenario hash. See
-    [Fine-tuning](how-to/fine-tuning.md).
+    It needs the optional dependencies of `pip install ".[huggingface]"`. The scenario hash covers the content of the
+    model's files, so a changed model counts as a different experiment. See [Fine-tuning](how-to/fine-tuning.md).
     """
 
     name: Literal["huggingface"] = "huggingface"

@@ -42,21 +42,24 @@ def draw_initial_parameters(
 ) -> Parameters:
     """Draw a model's initial parameters from the seed with an initialization scheme, and return a flat vector.
 
-    In gossip with independent initialization, `numbers` holds the client's index. The schemes are:
+    `numbers` are extra integers that are mixed into the seed. In gossip training, passing a client's index gives that
+    client its own initial parameters.
+
+    Below, fan_in is the number of inputs of a unit, and fan_out is the number of units times the kernel size. U is the
+    uniform distribution, and N is the normal distribution. The schemes are:
 
     - `glorot`, also called `xavier` (Glorot and Bengio 2010, eq. 16): weights U(-b, b) with
       b = sqrt(6 / (fan_in + fan_out)), biases 0.
     - `torch`, PyTorch's default for linear and convolution layers: weights and biases U(-b, b) with
       b = 1 / sqrt(fan_in).
     - `kaiming` (He et al., ICCV 2015, eq. 10, for ReLU): weights N(0, 2 / fan_in), biases 0.
-    - `kaiming_hidden`: `kaiming`, except that the last declared matrix and its bias use `torch`, because no ReLU
-      follows them. The initial logits have one sixth of the variance, so larger learning rates are stable.
-    - `caffe_xavier`, the filler `xavier` of Caffe (caffe/filler.hpp, its default variance_norm FAN_IN): weights
+    - `kaiming_hidden`: `kaiming` for the hidden layers, and `torch` for the last declared layer, which has no ReLU. The
+      initial logits then have one sixth of their variance under `kaiming`, so larger learning rates are stable.
+    - `caffe_xavier`, Caffe's `xavier` initializer with its default setting FAN_IN (caffe/filler.hpp): weights
       U(-b, b) with b = sqrt(3 / fan_in), of variance 1 / fan_in, biases 0.
 
-    fan_in is the number of inputs of a unit, and fan_out is the number of units times the kernel size. A tensor with
-    fewer than two axes that is not a bias, such as the scale of a normalization layer, keeps the module's value if that
-    is given, and is set to 1 otherwise.
+    Vectors and scalars other than biases, such as the scale of a normalization layer, are not drawn. They are copied
+    from `module_values`, the PyTorch module's own initial parameters, or set to 1 if that argument is None.
     """
     stream = rng.create_generator(seed, "model", *numbers)
     shapes = dict(zip(layout.names, layout.shapes, strict=True))

@@ -36,11 +36,12 @@ accepts them."""
 class _CustomModelAcceptingKwargs(CustomModel):
     """The config of a custom model whose constructor takes `**kwargs`.
 
-    The scenario keys `model.lora` and `model.save` are passed to that constructor, and fedsim does not interpret them.
-    If the user does not set these keys, the saved scenario omits them. Otherwise a resumed run would pass fedsim's
-    default values to the constructor.
+    For such a model, fedsim does not interpret the scenario keys `model.lora` and `model.save`. It passes their values
+    to the constructor, like any other option.
     """
 
+    # The saved scenario omits these keys unless the user sets them. Otherwise a resumed run would pass fedsim's default
+    # values to the constructor.
     lora: Lora | None = field(default=None, metadata={"internal": True})
     save: Literal["all", "trainable"] = field(default="all", metadata={"internal": True})
 

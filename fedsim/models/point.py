@@ -77,8 +77,8 @@ class Point(Model):
     ) -> Parameters:
         """Return the initial parameter vector, as given in `model.init`.
 
-        In gossip training, each client may have its own vector. The caller then passes the client's index as the first
-        of the extra arguments `numbers`.
+        In gossip training, `model.init` may list one vector per client. To select a client's vector, pass the client's
+        index as the positional argument after `seed`.
 
         Raises
         ------

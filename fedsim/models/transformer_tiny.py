@@ -18,8 +18,12 @@ class TransformerTiny(SequenceModel):
     """A causal pre-norm transformer with learned positions and no dropout, for next-token prediction.
 
     This is the decoder of Vaswani et al., "Attention is all you need", NeurIPS 2017, section 3, without the encoder.
-    The layers follow Radford et al., "Language models are unsupervised multitask learners", 2019: h +
-    attention(norm(h)), then h + W_2 gelu(W_1 norm(h)) with 4 `width` hidden units.
+    The layers follow Radford et al., "Language models are unsupervised multitask learners", 2019. Each layer updates
+    the hidden state h in two steps:
+
+        h <- h + attention(norm(h));  h <- h + W_2 gelu(W_1 norm(h))
+
+    The second step is a feed-forward network with the weights W_1 and W_2, and with 4 * `width` hidden units.
     """
 
     name: Literal["transformer-tiny"] = "transformer-tiny"

@@ -33,7 +33,7 @@ def list_optimizer_options(cls: type[Optimizer]) -> tuple[str, ...]:
 
 
 def create_optimizer(work: LocalTrainingConfig) -> Optimizer:
-    """Create the optimizer for local training from a scenario's `client:` section, which is passed as `work`.
+    """Create the optimizer for local training that a scenario's `client:` section describes.
 
     Options that the section does not set keep the optimizer's defaults.
 

@@ -22,22 +22,28 @@ MAX_GROWTH = 1.1
 
 @dataclass(frozen=True)
 class MultiplicativeFedHyperSettings(AdaptiveLrSettings):
-    """Settings that make FedHyper's scheduler multiply a client's learning rate by a factor after each local step.
+    """Settings that make FedHyper multiply a client's learning rate by a factor after each local step.
 
-    By default, the scheduler adds a term to the learning rate instead. The multiplicative variant follows the code of
-    FedHyper's authors. It requires `server_update`, the server's last model update. `epsilon` weights the influence of
-    that update on the learning rate. The caller must already have divided `epsilon` by the number of participants.
+    FedHyper's default variant adds a term to the learning rate instead. This variant follows the authors' code.
+
+    Attributes
+    ----------
+    server_update : the server's last update of the global model. This variant requires it.
+    epsilon : how strongly that update influences the learning rate, already divided by the number of participants.
     """
 
 
 class AdaptiveLrScheduler:
     """FedHyper's scheduler, which adapts each client's learning rate after every local step.
 
-    One instance serves a group of clients that train together in one round, with one tensor row per client.
+    One instance serves a group of clients that train together in one round. Every tensor has one row per client. Order
+    the clients by decreasing number of local steps, so that those that finish first are in the last rows.
 
-    For every step, call `compute_lr_multipliers`, take the step, scale it with `scale_optimizer_step_per_client`, and
-    call `update_lr_multipliers`. Order the clients by decreasing number of local steps, so that finished clients are in
-    the last rows.
+    For each local step:
+
+    1. Call `compute_lr_multipliers` to get each client's learning rate multiplier.
+    2. Take the optimizer step, and scale it by the multipliers with `scale_optimizer_step_per_client`.
+    3. Call `update_lr_multipliers`.
     """
 
     def __init__(self, pace: AdaptiveLrSettings, first: float) -> None:
@@ -75,8 +81,8 @@ class AdaptiveLrScheduler:
     def update_lr_multipliers(self, before: Sequence[Tensor], weights: Sequence[Tensor]) -> None:
         """Adapt FedHyper's multiplier of each client's learning rate, given the local step that was just taken.
 
-        Only FedHyper's multiplicative variant (`MultiplicativeFedHyperSettings`) does anything here. `before` holds the
-        parameters before the step, and `weights` the parameters after it.
+        `before` holds the parameters before the step, and `weights` holds them after it. FedHyper has an additive and a
+        multiplicative variant. In the additive variant, this method does nothing.
         """
         import torch
 

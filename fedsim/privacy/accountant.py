@@ -104,9 +104,10 @@ def _compute_renyi_dp_for_fixed_cohort(order: float, share: float, ratio: float)
 
 
 def _bound_privacy_loss_for_fixed_cohort(order: int, share: float, ratio: float) -> float:
-    """Bound the log moment of the privacy loss of one round that samples a fixed number of clients.
+    """Return an upper bound on the privacy loss of one round that samples a fixed number of clients.
 
-    The log moment is (order - 1) times the Renyi differential privacy cost. `order` is an integer Renyi order.
+    The result is (order - 1) times the Renyi differential privacy cost at the integer Renyi order `order`. This
+    quantity is also called the log moment of the privacy loss.
     """
     if order == 1:
         return 0.0
@@ -123,14 +124,13 @@ def _bound_privacy_loss_for_fixed_cohort(order: int, share: float, ratio: float)
 
 @lru_cache(maxsize=16)
 def _compute_log_sums_for_privacy_bound(ratio: float) -> tuple[float, ...]:
-    """Return the logarithms of sums that the privacy bound for sampling clients without replacement needs.
+    """Precompute terms of the differential privacy bound for sampling clients without replacement (Wang et al. 2019).
 
-    For l = 0, 2, ..., 64, the sum is B(l) = sum_i (-1)^i C(l, i) exp((i - 1) r(i)), where r(i) is the Renyi privacy
-    cost of the Gaussian noise at order i (Wang et al. 2019). The terms nearly cancel, so they are computed with 1000
-    digits.
+    The result holds log B(l) for l = 0, 2, ..., 64, where B(l) = sum_i (-1)^i C(l, i) exp((i - 1) r(i)). C is the
+    binomial coefficient, and r(i) is the Renyi privacy cost of the Gaussian noise at order i.
     """
     with localcontext() as context:
-        context.prec = 1000
+        context.prec = 1000  # The terms nearly cancel, so they need many digits.
         moments = [(Decimal(i * (i - 1)) / (2 * Decimal(ratio) ** 2)).exp() for i in range(MAX_TIGHT_TERM + 1)]
         log_sums = [0.0]
         for length in range(2, MAX_TIGHT_TERM + 1, 2):

@@ -12,14 +12,15 @@ _MARGIN = 1 - 2.0**-22
 def clip_update_norms(deltas: npt.NDArray[np.float32], bound: float) -> None:
     """Clip client updates in place: scale each row of `deltas` whose L2 norm exceeds `bound` down to that norm.
 
-    This is the clipping of McMahan et al. 2018, algorithm 1. Shorter rows and rows that are not finite stay bitwise the
-    same. Each norm is computed in float64 from its own row, so it does not depend on the other clients.
+    This is the clipping of McMahan et al. 2018, algorithm 1. Each row is one client's update, and is clipped
+    independently of the others. Rows within the bound, and rows that contain NaN or infinity, are left unchanged.
 
     >>> rows = np.array([[3.0, 4.0], [0.3, 0.4]], np.float32)
     >>> clip_update_norms(rows, 1.0)
     >>> np.allclose(rows, [[0.6, 0.8], [0.3, 0.4]])
     True
     """
+    # Each norm is computed in float64 from its own row, so it does not depend on the other clients.
     norms = np.sqrt(np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64))
     # All rows are multiplied, most by 1: selecting rows would make the CPU wait for a GPU.
     too_long = np.isfinite(norms) & (norms > bound)

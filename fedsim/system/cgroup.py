@@ -18,7 +18,7 @@ MEMORY_FILES = (("memory.max", "memory.current", ""), ("memory.limit_in_bytes", 
 
 
 def read_cpu_limit(proc: Path) -> float | None:
-    """Return the CPU quota of this process's container or job in cores, or None if there is no quota."""
+    """Return how many CPU cores this process's Linux cgroup, such as a container, may use, or None without a limit."""
     limits = []
     for group in _find_cgroup_folders(proc, "cpu"):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
@@ -30,12 +30,12 @@ def read_cpu_limit(proc: Path) -> float | None:
 
 
 def read_memory_limit(proc: Path) -> int | None:
-    """Return the memory limit of this process's container or job in bytes, or None if there is no limit."""
+    """Return the memory limit in bytes of this process's Linux cgroup, such as a container, or None without a limit."""
     return min((limit for limit, _, _ in _read_memory_limits(proc)), default=None)
 
 
 def read_free_memory(proc: Path) -> int | None:
-    """Return how many more bytes fit below the memory limit of this container or job, or None if there is no limit."""
+    """Return the bytes left below the memory limit of this process's Linux cgroup, or None if there is no limit."""
     free = []
     for limit, usage_file, prefix in _read_memory_limits(proc):
         with suppress(OSError, ValueError):
@@ -45,10 +45,10 @@ def read_free_memory(proc: Path) -> int | None:
 
 
 def _read_memory_limits(proc: Path) -> Iterator[tuple[int, Path, str]]:
-    """Yield the memory limit of each cgroup that contains this process.
+    """Yield (limit, usage file, prefix) for each Linux cgroup that limits the memory of this process.
 
-    Each item has three parts: the limit in bytes, the file that reports the cgroup's current memory usage, and the
-    prefix that this cgroup version puts before the entries of its statistics file `memory.stat`.
+    The limit is in bytes. The usage file reports how much memory the cgroup currently uses. The prefix is needed to
+    look up entries in the cgroup's file `memory.stat`, whose entry names differ between cgroup versions 1 and 2.
     """
     for group in _find_cgroup_folders(proc, "memory"):
         for limit_file, usage_file, prefix in MEMORY_FILES:
@@ -67,9 +67,9 @@ def _read_page_cache_bytes(group: Path, prefix: str) -> int:
 
 
 def _find_cgroup_folders(proc: Path, controller: str) -> Iterator[Path]:
-    """Yield the folders that hold the resource limits of this process's Linux cgroup and its visible ancestors.
+    """Yield the folders that hold the resource limits of this process's Linux cgroup and of its parent cgroups.
 
-    The controller, `cpu` or `memory`, selects the resource.
+    `controller` names the resource, `cpu` or `memory`. Parent cgroups that this process cannot see are left out.
     """
     try:
         memberships = (proc / "self" / "cgroup").read_text(errors="replace").splitlines()

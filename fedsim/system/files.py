@@ -78,9 +78,14 @@ def fsync_folder(folder: Path) -> None:
 def atomic_write(path: str | Path, content: bytes | Callable[[BinaryIO], None]) -> None:
     """Write a file so that a reader, even after a crash, finds either the old or the new content.
 
-    `content` may be a function that writes to an open file, so that a large file is never held in memory. A symbolic
-    link is followed, and a pipe or device is written to directly. Raises `DiskError` if the disk is full or the folder
-    is not writable, and leaves no temporary file in that case.
+    Parameters
+    ----------
+    path : the file to write. A symbolic link is followed. A pipe or a device is written to directly, not atomically.
+    content : the bytes, or a function that writes them to an open file. A function need not hold them all in memory.
+
+    Raises
+    ------
+    DiskError : the disk is full, or the folder is not writable. No temporary file is left behind.
     """
     write = content if callable(content) else methodcaller("write", content)
     with reporting_disk_errors(Path(path)):
@@ -104,10 +109,14 @@ def atomic_write(path: str | Path, content: bytes | Callable[[BinaryIO], None]) 
 
 @contextmanager
 def create_folder_atomically(path: str | Path) -> Iterator[Path]:
-    """Yield a new temporary folder. If the block succeeds, sync its files and rename it to `path`.
+    """Create the folder `path` so that all of its files appear at once. `path` must be missing or empty.
 
-    `path` must be missing or empty, and it gets all files at once. Raises `DiskError` if the disk is full or the parent
-    folder is not writable, and removes the temporary folder in that case.
+    This context manager yields a temporary folder for the caller to fill. If the `with` block succeeds, the files are
+    flushed to disk, and the temporary folder is renamed to `path`. Otherwise the temporary folder is removed.
+
+    Raises
+    ------
+    DiskError : the disk is full, or the parent folder is not writable.
     """
     final = Path(path)
     temporary = final.with_name(f".{final.name}.{os.getpid()}{TEMPORARY_SUFFIX}")

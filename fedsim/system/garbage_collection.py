@@ -25,8 +25,8 @@ def raise_gc_threshold() -> None:
 def exempting_objects_from_gc() -> Iterator[None]:
     """Pause garbage collection inside a `with` block, and then exempt all existing objects from future collections.
 
-    Use it around imports. The collector of a forked child process then does not write to the memory pages of these
-    objects, so the pages stay shared with the parent.
+    Use it around the imports of a process that will fork, to save memory. A garbage collection writes to the objects
+    that it examines, so each child process would otherwise get its own copy of their memory pages.
     """
     collecting = gc.isenabled()
     gc.disable()
@@ -57,9 +57,11 @@ class UncollectedBytesCounter:
 def skip_garbage_collection_at_exit() -> None:
     """Skip Python's final garbage collections, so that a process that is about to exit ends sooner.
 
-    The collections are not skipped while a file is open for writing, because user code may rely on them to flush it. If
-    they are skipped, objects in reference cycles get no `__del__` call, which Python does not guarantee anyway.
-    `atexit` and `weakref.finalize` still run.
+    Objects in reference cycles then get no `__del__` call at exit, which Python does not guarantee anyway. Callbacks
+    registered with `atexit` or `weakref.finalize` still run.
+
+    This function does nothing while a file is open for writing, because the file may be flushed only when it is
+    garbage collected.
     """
     if not has_files_open_for_writing():
         gc.freeze()

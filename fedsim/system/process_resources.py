@@ -117,8 +117,8 @@ def read_free_ram() -> int:
 
 
 def read_free_shared_memory() -> int:
-    """Return the bytes available for shared memory files, which also count against the memory limit."""
-    folder = Path("/dev/shm")
+    """Return the free bytes for shared memory: the free space in /dev/shm or the free RAM, whichever is smaller."""
+    folder = Path("/dev/shm")  # Its files also count against the memory limit.
     return min(shutil.disk_usage(folder).free, read_free_ram()) if folder.is_dir() else read_free_ram()
 
 
@@ -206,7 +206,8 @@ def _read_parent_pid(process: str) -> int:
 def read_peak_memory(process: int) -> int:
     """Return the peak resident memory of a process in bytes, or 0 if it has ended.
 
-    Without /proc, only this process's peak is known. For other processes, the current size is returned.
+    On systems without /proc, such as macOS, a process can read only its own peak. For any other process, the result is
+    then its current resident memory.
     """
     if _has_procfs():
         try:

@@ -134,7 +134,8 @@ class RemoteCheckpointFolder:
     def remove(self, first: str | None = None) -> None:
         """Remove a remote checkpoint folder and its contents.
 
-        `first` names a file, such as the checkpoint's manifest, that is removed before all other files.
+        The file named `first` is removed before all others. Pass the file that marks the checkpoint as complete, so
+        that an interrupted removal does not leave a partial checkpoint that looks valid.
         """
         with self._open_filesystem() as (files, root):
             if first is not None and files.exists(f"{root}/{first}"):
@@ -179,10 +180,11 @@ def hash_files(folder: Path) -> Digests:
 
 
 def call_node_with_remote_checkpoint(node: Any, method: str, arguments: Sequence[Any]) -> Any:
-    """Call a method of a node (a group of clients) by name, with support for remote checkpoint folders.
+    """Call the named method of a node (a group of clients), and transfer its checkpoint files if they are remote.
 
-    If the first argument is a `RemoteCheckpointFolder`, the method receives a temporary local folder instead. The
-    files are downloaded before a restore, and uploaded after a save.
+    A node saves and restores checkpoints only in local folders. If the first of `arguments` is a remote folder, such as
+    one on S3, the method therefore receives a temporary local folder instead. The files are downloaded into it before a
+    restore, and uploaded from it after a save.
     """
     if not arguments or not isinstance(arguments[0], RemoteCheckpointFolder):
         return getattr(node, method)(*arguments)

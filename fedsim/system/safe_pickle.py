@@ -12,7 +12,10 @@ _RECONSTRUCT, _SCALAR = np.empty(0, np.uint8).__reduce__()[0], np.float64(0).__r
 
 
 def _encode_latin1(text: str, encoding: str) -> bytes:
-    """Stand in for `_codecs.encode`, which pickles use to store bytes, and allow only the latin1 encoding."""
+    """Encode text as latin1 bytes while an untrusted pickle is loaded, and reject every other encoding.
+
+    Pickles call `_codecs.encode` to rebuild bytes objects. This function is a restricted replacement for it.
+    """
     if encoding != "latin1":
         raise pickle.UnpicklingError(f"the pickle uses the encoding {encoding}; only latin1 is allowed")
     return text.encode("latin1")

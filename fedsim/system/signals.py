@@ -17,9 +17,9 @@ EXIT_CODES = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGHUP: 143}
 
 
 class Stopped(KeyboardInterrupt):
-    """The user or the system asked this process to stop.
+    """The exception that is raised when the user or the system asks this process to stop, for example with Ctrl-C.
 
-    It derives from `KeyboardInterrupt`, because that is the only exception that libraries reliably let through.
+    It derives from `KeyboardInterrupt`, because third-party libraries may catch and hide any other exception.
     """
 
     def __init__(self, signum: int) -> None:
@@ -32,11 +32,14 @@ class Stopped(KeyboardInterrupt):
 class StopSignals:
     """Turns Ctrl-C, SIGTERM and SIGHUP into the exception `Stopped`. A second signal ends the process at once.
 
-    Inside a `defer_signals` block, the exception is raised only when the block ends. Signal handlers are global, so
-    each process has one instance, returned by `get_stop_signals()`.
+    To delay the exception until some code has finished, run that code inside `with signals.defer_signals():`. Signal
+    handlers are global, so each process has only one instance of this class. `get_stop_signals()` returns it.
 
-    A child process may receive one stop request twice: from a job scheduler, and forwarded by its parent. Set
-    `ignores_second_signal` in such a child, provided that the parent kills the child if it is slow to stop.
+    Attributes
+    ----------
+    ignores_second_signal : if true, a second signal does not end the process. Set it in a child process that may get
+        the same signal both from a batch scheduler, such as Slurm, and from its parent. The parent must then kill the
+        child if the child does not stop in time.
     """
 
     def __init__(self) -> None:

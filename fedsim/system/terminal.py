@@ -22,12 +22,12 @@ def escape_control_characters(text: str) -> str:
 
 
 class ControlCharacterEscapingStream:
-    """Wraps standard output or standard error and escapes control characters.
+    """A wrapper for standard output or standard error that escapes terminal control characters in the printed text.
 
     Attributes
     ----------
-    rich_proxied_file : the wrapped stream. The library rich writes to it directly, to keep its colors.
-        Text for rich must be passed through `escape_control_characters` first.
+    rich_proxied_file : the wrapped stream. The formatting library `rich` writes directly to this attribute, so its
+        color codes are not escaped. Call `escape_control_characters` on any text before printing it with `rich`.
     """
 
     def __init__(self, stream: TextIO) -> None:

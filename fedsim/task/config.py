@@ -79,7 +79,9 @@ class LearningTask:
                 )
 
     def fill_defaults(self, targets: TargetSpec) -> LearningTask:
-        """Return a copy of the task in which a missing loss or missing metrics are set to the defaults for the targets.
+        """Return a copy of this config in which an unset loss and unset metrics have their default values.
+
+        The defaults depend on the dataset's targets, such as class labels or real numbers.
 
         Raises
         ------

@@ -21,10 +21,10 @@ _TINY = 1e-20
 
 @dataclass(frozen=True, kw_only=True)
 class Loss(ABC):
-    """The base class of training losses. A loss is a frozen config that compares model outputs with targets.
+    """The base class of training losses. A loss compares the model's outputs with the targets.
 
-    A subclass implements `compute_per_example`, `count_output_units` and `find_target_mismatch`. It imports PyTorch
-    inside its methods, so that validating a scenario does not load it.
+    A subclass is a frozen dataclass of the loss's options. It implements `compute_per_example`, `count_output_units`
+    and `find_target_mismatch`. Import PyTorch only inside these methods, so that validating a scenario stays fast.
 
     Attributes
     ----------
@@ -84,10 +84,11 @@ class Loss(ABC):
         return torch.ones(len(y), device=y.device)
 
     def reweight_for_masked_tokens(self, y: Tensor, scale: Tensor) -> Tensor:
-        """Return per-example loss weights that account for tokens that the loss ignores, such as padding.
+        """Adjust the examples' loss weights for tokens that the loss ignores, such as padding.
 
-        `scale` holds the original weights, with the shape (batches, batch size). With the returned weights, the
-        weighted sum of a batch's losses equals its mean loss. This base implementation returns `scale` unchanged.
+        `scale` holds one weight per example, in the shape (batches, batch size). Losses that ignore tokens override
+        this method, so that the weighted sum of a batch's losses still equals its mean loss. By default, `scale` is
+        returned unchanged.
         """
         return scale
 
@@ -99,7 +100,10 @@ class Loss(ABC):
         return (self.compute_per_example(output, y) * scale).sum()
 
     def hash_internal_state(self) -> dict[str, bytes]:
-        """Return hashes, by name, of any state that the loss keeps between batches. Built-in losses keep none."""
+        """Return a dict with a hash of each variable that the loss keeps between batches, to detect changes to them.
+
+        Built-in losses keep no such variables, so their dict is empty.
+        """
         return {}
 
     @property
@@ -110,8 +114,9 @@ class Loss(ABC):
     def compute_fisher_scores(self, output: Tensor) -> Tensor | None:
         """Transform the model's output so that autograd can compute the diagonal Fisher information from it.
 
-        The squared gradients of the returned values with respect to a parameter sum to E_{y ~ p} (grad log p)^2, where
-        p is the distribution that the model predicts. Return None if no such values are known for this loss.
+        To get a parameter's Fisher information, take the gradient of each returned value and sum the squares. The sum
+        is the expectation of (grad log p(y))^2, with the label y drawn from the model's predicted distribution p.
+        Return None if this loss does not support the Fisher information.
         """
         return None
 
@@ -135,10 +140,10 @@ class Loss(ABC):
 
 
 class TokenMaskingLoss(Loss):
-    """A loss that ignores masked tokens, such as padding and prompts, whose target is the special value -100.
+    """A loss that ignores masked tokens, such as padding and prompts. A token is masked if its target is -100.
 
     An example's loss is the mean over its unmasked tokens. A batch's loss is the mean over all its unmasked tokens, as
-    in transformers. If no token is masked, the result is exactly the ordinary mean over the examples.
+    in the Hugging Face transformers library. If no token is masked, this equals the ordinary mean over the examples.
     """
 
     def compute_example_weights(self, y: Tensor) -> Tensor:

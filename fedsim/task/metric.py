@@ -22,10 +22,11 @@ BatchStatistics = tuple[npt.NDArray[np.float64], ...]
 
 @dataclass(frozen=True, kw_only=True)
 class TaskMetric(ABC):
-    """The base class of evaluation metrics. A metric is a frozen config that accumulates statistics over batches.
+    """The base class of evaluation metrics. A metric accumulates statistics, such as sums and counts, over batches.
 
-    `measure` computes the statistics of a batch, `add` combines those of two batches, and `value` turns them into the
-    metric. A subclass imports PyTorch inside its methods, so that validating a scenario does not load it.
+    A subclass is a frozen dataclass of the metric's options. Its method `measure` computes the statistics of a batch,
+    `add` combines those of two batches, and `value` turns them into the final number. Import PyTorch only inside these
+    methods, so that validating a scenario stays fast.
 
     Attributes
     ----------

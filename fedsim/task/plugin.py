@@ -209,10 +209,11 @@ def _copy_to_device(user_object: Any, device: str) -> Any:
 def _make_loss_or_metric_factory(
     extension_point: ExtensionPoint, plugin_ref: PluginRef
 ) -> tuple[Callable[[Any], Any], tuple[PluginOption, ...]]:
-    """Validate a user's loss or metric, and return (factory, options) for it.
+    """Validate a user's loss or metric, and return the pair (factory, options) that is needed to configure it.
 
-    The options are those arguments of the user's code that a scenario may set. The factory takes a config with their
-    values, and returns a function that computes the loss or metric from model outputs and targets.
+    - `options` lists the arguments of the user's code that a scenario may set.
+    - `factory` takes a config with values for those arguments. It returns the loss or metric as a function of the
+      model's outputs and the targets.
     """
     target = plugin_ref.target
     if isinstance(target, type):
@@ -272,10 +273,10 @@ def _wrap_per_example_metric(plugin_ref: PluginRef) -> dict[str, Any]:
 
 
 def _wrap_custom_metric_class(plugin_ref: PluginRef, metric_class: type) -> dict[str, Any]:
-    """Return, by name, the methods through which fedsim calls a user's metric class.
+    """Return a dict of the wrapper methods through which fedsim calls a user's metric class.
 
-    The user's class computes statistics per batch in `measure`, optionally merges them in `add`, and computes the final
-    result in `value`.
+    The user's class must define `measure`, which computes statistics of one batch, and `value`, which computes the
+    final result. It may also define `add`, which merges the statistics of two batches.
     """
     inner = _make_property_reporting_user_errors(
         lambda self: plugin_ref.target(**self.options()) if isinstance(plugin_ref.target, type) else plugin_ref.target,
@@ -302,9 +303,9 @@ def _wrap_custom_metric_class(plugin_ref: PluginRef, metric_class: type) -> dict
 
 
 def _wrap_torchmetrics_metric(plugin_ref: PluginRef) -> dict[str, Any]:
-    """Adapt a torchmetrics metric to fedsim's metric interface, and return the adapter's methods by name.
+    """Return a dict of the methods that let fedsim evaluate a model with a metric from the torchmetrics library.
 
-    The methods collect the outputs and targets of all batches in order, and then pass them to the metric at once.
+    The methods collect the outputs and targets of all batches in order, and then pass them to the metric in one call.
     """
 
     def measure(self: Any, output: Tensor, y: Tensor) -> BatchStatistics:

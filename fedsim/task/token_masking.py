@@ -18,8 +18,8 @@ def are_targets_token_sequences(y: Tensor) -> bool:
 def trim_target_padding(output: Tensor, y: Tensor) -> Tensor:
     """Trim trailing padding from token targets, so that they are as long as the model's output sequences.
 
-    A model's inputs are trimmed to the longest sequence of the batch, so its outputs may be shorter than the targets.
-    The targets are trimmed only if all removed positions are masked.
+    The outputs can be shorter than the targets, because fedsim trims each batch of inputs to its longest sequence. If
+    trimming would remove a target that is not padding, the targets are returned unchanged.
     """
     shorter = are_targets_token_sequences(y) and output.ndim == y.ndim + 1 and output.shape[1] < y.shape[1]
     return y[:, : output.shape[1]] if shorter and bool((y[:, output.shape[1] :] == IGNORE_INDEX).all()) else y

@@ -40,7 +40,10 @@ def find_tensors_frozen_in_round(lora: Lora | None, layout: Layout, round: int) 
 
 
 def mask_parameters_frozen_in_round(lora: Lora | None, layout: Layout, round: int) -> npt.NDArray[np.bool_] | None:
-    """Return a mask of the flat parameters that RoLoRA does not train in a round, or None if all are trained."""
+    """Return a boolean mask of the parameters that are frozen in a round, or None if all are trained.
+
+    Only RoLoRA freezes parameters per round, because it trains the LoRA factors A and B in alternate rounds.
+    """
     tensors = find_tensors_frozen_in_round(lora, layout, round)
     return np.repeat([k in tensors for k in range(len(layout.names))], layout.sizes) if tensors else None
 
@@ -97,11 +100,10 @@ class AdapterLayout:
             yield b.astype(np.float64), a.astype(np.float64)
 
     def iterate_factor_updates(self, updates: Array) -> Iterator[tuple[Array, Array]]:
-        """Split flat model updates into the changes of the LoRA factors B and A, and yield one pair per layer.
+        """Split a flat model update into the changes of the LoRA factors B and A, and yield one pair per layer.
 
-        The change of a frozen factor is zero.
-
-        Any leading axes of `updates` are kept.
+        The change of a frozen factor is zero. If `updates` is a stack of several updates, such as one per client, the
+        yielded changes are stacked in the same way.
         """
         zeros = {name: np.zeros((*updates.shape[:-1], *value.shape)) for name, value in self.frozen_factors.items()}
         tensors = {**self.layout.split_into_views(updates), **zeros}
@@ -119,10 +121,10 @@ class AdapterLayout:
         return (buffers[f"{layer}.base_layer.{RESIDUAL_BUFFER_NAME}"] for layer in self.layer_names)
 
     def count_fedex_download_bytes(self, ranks: Array) -> int:
-        """Return the bytes that clients download to receive FedEx-LoRA's changes to the pretrained weights.
+        """Return the bytes that clients download to receive FedEx-LoRA's corrections to the pretrained weights.
 
-        Each change is a low-rank matrix. For each client, `ranks` holds the sum of the ranks of the changes that the
-        client has not yet received. For each layer, a client downloads either the factors of these changes or their sum
-        as one dense matrix, whichever is smaller.
+        The server adds a low-rank correction to the weights in each round. `ranks` has one entry per client: the total
+        rank of the corrections that the client has not yet received. For each layer, the client downloads them either
+        as low-rank factors or as one dense matrix, whichever is smaller.
         """
         return 4 * sum(int(np.minimum(m * n, (m + n) * ranks).sum()) for m, n in self.fedex_corrected_weight_shapes)

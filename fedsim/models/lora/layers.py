@@ -144,7 +144,8 @@ def _add_fedex_residual_to_output(layer: nn.Module, inputs: tuple[Tensor, ...], 
 def _hook_disabling_transformer_fast_path(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
     """An empty forward pre-hook that keeps LoRA adapters active in `nn.TransformerEncoderLayer`.
 
-    A layer without hooks takes PyTorch's fast path in evaluation mode, which would skip the adapters.
+    In evaluation mode, PyTorch runs that layer with a faster implementation that would skip the adapters. Registering
+    any hook turns the faster implementation off.
     """
 
 

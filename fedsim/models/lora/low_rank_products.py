@@ -16,10 +16,9 @@ _MAX_GRAM_ENTRIES = 1 << 22
 
 
 def matmul_reproducibly(left: Vector, right: Vector) -> Vector:
-    """Return `left @ right` in float64. The result is bitwise independent of thread count and memory alignment.
-
-    NumPy's `@` does not guarantee that. PyTorch runs on one thread here, and its copies are aligned.
-    """
+    """Return `left @ right` in float64. The result is bitwise independent of thread count and memory alignment."""
+    # NumPy's `@` is not reproducible in this way. PyTorch is, because it runs on one thread here and copies the arrays
+    # into aligned memory.
     one, other = (torch.tensor(np.ascontiguousarray(part, np.float64)) for part in (left, right))
     product: Vector = (one @ other).numpy()
     return product
@@ -57,11 +56,13 @@ def compute_squared_norms_of_products(left: Vector, right: Vector) -> Vector:
 
 
 def compute_low_rank_inner_products(left: Vector, right: Vector, *, crossed: bool = False) -> Vector:
-    """Return the Frobenius inner products between all pairs of the low-rank matrices `left[i] @ right[i]`.
+    """Return the Frobenius inner products between all pairs of low-rank matrices, as a square matrix.
 
-    `left` and `right` are stacks of low-rank factors, such as each client's LoRA factors B and A. The result is a
-    square matrix. If `crossed` is true, its entry (i, j) is instead the inner product of `left[i] @ right[j]` and
-    `left[j] @ right[i]`.
+    `left` and `right` are stacks of factors, such as each client's LoRA factors B and A. Entry (i, j) of the result is
+    the inner product of these two matrices:
+
+    - by default, `left[i] @ right[i]` and `left[j] @ right[j]`;
+    - with `crossed=True`, `left[i] @ right[j]` and `left[j] @ right[i]`.
     """
     count, _, rank = left.shape
     wide, tall = _concatenate_low_rank_factors(left, right)

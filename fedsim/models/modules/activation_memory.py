@@ -17,8 +17,8 @@ and a residual or a softmax."""
 def estimate_activation_bytes_per_example(module: nn.Module, x: Tensor) -> int:
     """Estimate the bytes of memory per example that a forward pass on the batch `x` needs, even without gradients.
 
-    The estimate is the size of the largest activation or output, times the number of tensors that are assumed to exist
-    at once (`LIVE_TENSORS`). It depends only on shapes, so it is the same on every machine.
+    The estimate is a fixed multiple of the size of the largest activation or output, because several activations exist
+    at once. It depends only on tensor shapes, so it is the same on every machine.
 
     >>> estimate_activation_bytes_per_example(nn.Sequential(nn.Linear(5, 100), nn.Linear(100, 2)), torch.ones(2, 5))
     1200
@@ -33,7 +33,7 @@ def estimate_activation_bytes_per_example(module: nn.Module, x: Tensor) -> int:
 class _ActivationSizeRecorder(TorchFunctionMode):
     """Records the size of the largest activation in a forward pass, to estimate the memory that a batch needs.
 
-    Only tensors that are computed from the input count, because other tensors do not grow with the batch size.
+    It ignores tensors that do not depend on the model's input, because they do not grow with the batch size.
     """
 
     def __init__(self, x: Tensor) -> None:

@@ -47,10 +47,11 @@ def build_buffer_layout(module: nn.Module, mode: str) -> Buffers:
 
 
 def mark_constant_buffers(module: nn.Module, mode: str, x: Tensor) -> None:
-    """Exclude from aggregation a module's buffers that never change and are sparse or contain NaN or infinity.
+    """Exclude from aggregation the constant buffers of a module that cannot be averaged.
 
-    Such buffers cannot be averaged. A forward pass on the batch `x` shows whether they change, so the module must be in
-    training mode. A buffer that does change, such as a running minimum that starts at infinity, is not excluded.
+    A buffer cannot be averaged if it is sparse, or contains NaN or infinity. It counts as constant if a forward pass on
+    the batch `x` leaves it unchanged. The module must be in training mode for this test. A buffer that changes, such as
+    a running minimum that starts at infinity, is still aggregated.
 
     Raises
     ------
@@ -188,7 +189,8 @@ class ModuleBuffers:
 def _encode_buffer(current: Tensor, initial: Tensor) -> Tensor:
     """Convert a module's buffer to float32, so that it can be aggregated.
 
-    An integer or float64 buffer is encoded as its difference from its initial value, so that constants stay exact.
+    Integer and float64 values may not fit into float32 exactly. For such a buffer, the result is the change since its
+    initial value. A buffer that never changes is then encoded as zero, and loses no precision.
     """
     if current.dtype in DIRECTLY_STORED_DTYPES:
         return current.float()
@@ -200,7 +202,8 @@ def _encode_buffer(current: Tensor, initial: Tensor) -> Tensor:
 def _decode_buffer(part: Tensor, initial: Tensor) -> Tensor:
     """Convert a module's buffer from the float32 form in which it is aggregated back to its original dtype.
 
-    An integer or float64 buffer is encoded as a difference, so its initial value is added back.
+    For an integer or float64 buffer, the float32 form holds only the change since the buffer's initial value. This
+    function adds the initial value back.
     """
     if initial.dtype in DIRECTLY_STORED_DTYPES:
         return part.to(initial.dtype)

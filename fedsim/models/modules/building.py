@@ -44,12 +44,15 @@ def build_model(
 ) -> nn.Module:
     """Build the PyTorch module that a model config describes, and return it in training mode.
 
-    Set `tokens` if the model's inputs are integer token ids. If the model has several named inputs, such as `input_ids`
-    and `attention_mask`, `fields` describes how they are concatenated into one tensor.
+    If the config uses the module's own initialization, the weights are drawn from `seed`, and the global random
+    generators are left unchanged. Otherwise all parameters are zero, and the caller must load the initial weights.
 
-    If fedsim draws the initial weights itself, the module is built on PyTorch's meta device, which draws no random
-    numbers, and its parameters are set to zero. Otherwise the global random generators are seeded during construction,
-    and restored afterward. `numbers` are extra integers, such as a client's index, that are mixed into `seed`.
+    Parameters
+    ----------
+    numbers : extra integers, such as a client's index, that are mixed into `seed`.
+    tokens : whether the model's inputs are integer token ids.
+    fields : for a model with several named inputs, such as `input_ids` and `attention_mask`, a description of how they
+        are concatenated into one tensor.
 
     Raises
     ------
@@ -61,7 +64,7 @@ def build_model(
             config, input_shape, num_classes, derive_rng_key(seed, "module", *numbers), tokens, fields
         )
     try:
-        with torch.device("meta"):
+        with torch.device("meta"):  # On the meta device, the constructor draws no random numbers.
             module = config.build_module(input_shape, num_classes)
     except RuntimeError as error:  # A tensor would have more than 2^63 entries.
         raise CapacityError(f"model: {config.name} is too large: {error}") from error

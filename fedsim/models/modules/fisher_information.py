@@ -18,13 +18,12 @@ CHUNK_ELEMENTS = 1 << 22
 def compute_fisher_information(module: nn.Module, loss: Loss, weights: dict[str, Tensor], x: Tensor) -> Tensor:
     """Return the diagonal Fisher information of a module at `weights`, as a flat vector summed over the batch `x`.
 
-    For one example it is E_{y ~ p(.|x)} (grad log p)^2, where p is the model's predicted distribution.
-
-    The method `loss.compute_fisher_scores` supplies values whose squared gradients sum to that expectation. The
-    examples are processed in chunks whose size depends only on the module.
+    For one example, it is the expected squared gradient of log p(y), where the label y is drawn from the model's
+    predicted distribution p.
     """
 
     def compute_scores(parameters: dict[str, Tensor], example: Tensor) -> Tensor:
+        # The squared gradients of these values sum to the example's Fisher information.
         values = loss.compute_fisher_scores(call_with_parameters(module, parameters, example.unsqueeze(0)))
         assert values is not None, "scenario validation rejects a loss without Fisher scores"
         return values.reshape(-1)
@@ -54,11 +53,11 @@ def _compute_fisher_by_autograd(
 ) -> Tensor:
     """Compute the diagonal Fisher information with one backward pass for each example and model output.
 
-    This serves modules that `torch.func` cannot transform, which on a GPU includes all recurrent ones. cuDNN is turned
-    off because it has no backward pass for a recurrent module in eval mode.
+    This is the fallback for modules that do not work with `torch.func`, such as recurrent networks on a GPU.
     """
     leaves = {name: weight.detach().requires_grad_() for name, weight in weights.items()}
     total = torch.zeros(sum(weight.numel() for weight in weights.values()), dtype=torch.float64, device=x.device)
+    # cuDNN is turned off because it has no backward pass for a recurrent module in evaluation mode.
     enabled, torch.backends.cudnn.enabled = torch.backends.cudnn.enabled, False
     try:
         with torch.enable_grad():

@@ -16,10 +16,10 @@ from fedsim.plugins.variable_change_detection import is_instance_of_user_class
 
 
 def compute_frozen_weights_sha256(module: nn.Module, layout: Layout) -> str | None:
-    """Return the SHA-256 of the frozen tensors of a newly built module, or None if it has no such tensors.
+    """Return the SHA-256 hash of the frozen tensors of a newly built module, or None if it has no such tensors.
 
-    The hash detects changed frozen weights, which a module may load from a file or a model hub that the scenario does
-    not mention.
+    A module may load its frozen weights from a file or a model hub that the scenario does not mention. Comparing this
+    hash lets fedsim notice when those weights have changed.
     """
     tensors = dict(_iterate_frozen_tensors(module, layout))
     digest = sha256()
@@ -31,7 +31,10 @@ def compute_frozen_weights_sha256(module: nn.Module, layout: Layout) -> str | No
 
 
 def _iterate_frozen_tensors(module: nn.Module, layout: Layout) -> Iterator[tuple[str, Tensor]]:
-    """Yield the tensors that checkpoints omit: frozen parameters, initial buffers, and tensors in plain attributes."""
+    """Yield the name and value of each module tensor that checkpoints do not save, such as a frozen parameter.
+
+    The initial values of some buffers, and tensors in ordinary Python attributes, are yielded too.
+    """
     yield from ((name, value) for name, value in module.named_parameters() if not value.requires_grad)
     for name, value in module.named_buffers():
         # Other types are stored as a difference from the initial value. BatchNorm's counter is not a weight.
@@ -48,11 +51,11 @@ def _iterate_frozen_tensors(module: nn.Module, layout: Layout) -> Iterator[tuple
 def _find_tensors_in_plain_attributes(
     name: str, value: object, seen: dict[int, object]
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yield (name, tensor) for the tensors that a module's attribute holds outside of parameters and buffers.
+    """Yield (name, tensor) for each tensor in an ordinary Python attribute of a module (not a parameter or buffer).
 
-    The search includes NumPy arrays, and looks inside containers, unregistered modules and user objects. `seen` holds
-    the objects that were already visited, by id, and is updated.
+    The search looks inside lists, tuples, dicts, modules and instances of user classes. It also finds NumPy arrays.
     """
+    # `seen` records the visited objects under their `id()`, so that no object is searched twice.
     if id(value) in seen or isinstance(value, str | int | float | None):
         return
     seen[id(value)] = value

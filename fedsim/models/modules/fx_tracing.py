@@ -14,9 +14,9 @@ _TRACING = threading.Lock()
 def trace(module: nn.Module) -> fx.Graph:
     """Trace a module's forward pass with torch.fx, and return its graph.
 
-    While it traces, torch.fx intercepts the calls of all modules in the process. Another thread may be evaluating a
-    model at that time, so calls from other threads run normally and are not recorded.
+    Other threads can safely run their own models during the trace. Their calls do not appear in the graph.
     """
+    # The standard tracer would intercept all modules in the process, including one that another thread is evaluating.
     with _TRACING:
         return _SingleThreadFxTracer().trace(module)
 

@@ -82,9 +82,10 @@ def _forward_with_checkpoint(block: nn.Module, *inputs: Any, **options: Any) -> 
 
 @contextmanager
 def _using_buffers_saved_before_forward(buffers: list[tuple[nn.Module, str, Tensor]]) -> Iterator[None]:
-    """Give a module copies of its earlier buffers while gradient checkpointing repeats its forward pass.
+    """Inside a `with` block, replace a module's buffers with copies that were saved before its forward pass.
 
-    The repeated pass then does not update the BatchNorm statistics a second time.
+    Gradient checkpointing runs the forward pass a second time. Running it on the copies prevents a second update of the
+    real buffers, such as BatchNorm statistics.
     """
     current = [layer._buffers[key] for layer, key, _ in buffers]
     for layer, key, before in buffers:

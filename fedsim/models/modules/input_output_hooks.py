@@ -30,7 +30,7 @@ def add_input_output_hooks(module: nn.Module, fields: InputFields | None) -> Non
 
     Raises
     ------
-    ScenarioError : the inputs are a dict, and the module is TorchScript or needs an argument that the dict lacks.
+    ScenarioError : the module cannot take the named inputs, because it is TorchScript or requires another argument.
     """
     if isinstance(module, torch.jit.ScriptModule):  # It cannot have hooks.
         if fields is not None:
@@ -78,7 +78,8 @@ def has_dynamic_padding(module: nn.Module) -> bool:
 class _UnpackDictInputsHook:
     """A forward pre-hook that splits one concatenated tensor into a model's named inputs, such as `input_ids`.
 
-    The inputs listed in `keywords` become keyword arguments. If `keywords` is None, the module gets the whole dict.
+    The attribute `keywords` names the inputs that are passed to `forward` as keyword arguments. If it is None, all
+    inputs are passed together as one dict.
     """
 
     fields: InputFields

@@ -21,8 +21,7 @@ _IDENTITY_OPS: frozenset[Any] = frozenset({"contiguous", "float"})
 def is_plain_mlp(module: nn.Module, x: Tensor) -> bool:
     """Return whether a module is a plain MLP: linear layers with biases and ReLU between them, on flattened inputs.
 
-    torch.fx traces the forward pass. The traced layers must then reproduce the module's outputs and gradients, both on
-    the batch `x` and on its first example, because the graph does not show gradient hooks.
+    `x` is a batch of sample inputs. The module must give the same outputs and gradients on it as a plain MLP would.
     """
     try:
         steps = _trace_mlp_layers(module)
@@ -37,6 +36,8 @@ def is_plain_mlp(module: nn.Module, x: Tensor) -> bool:
     traced_ids = [id(value) for layer in layers for value in (layer.weight, layer.bias)]
     if traced_ids != [id(value) for value in module.parameters() if value.requires_grad]:
         return False  # The order differs, a layer is used twice, or some parameters are frozen.
+    # The torch.fx graph does not show gradient hooks, so the traced layers must also reproduce the module's outputs and
+    # gradients, both on the whole batch and on its first example.
     return all(_module_matches_traced_mlp(module, layers, part) for part in (x, x[:1]))
 
 

@@ -45,9 +45,10 @@ def check_model_output(output: Any, model_name: str) -> Tensor:
 
 
 def hash_module_attributes(module: nn.Module) -> dict[str, bytes]:
-    """Hash a module's Python attributes and the global variables of its source files, to detect hidden state.
+    """Return a dict with a hash of each Python attribute of a module, and of each global variable in its source files.
 
-    The result maps each name to its hash. Parameters and buffers are left out.
+    Comparing the hashes from before and after a forward pass shows whether the module keeps state in these variables.
+    Parameters and buffers are left out.
     """
     known = {id(tensor) for tensor in (*module.parameters(), *module.buffers())}
     hashes: dict[str, bytes] = {}
@@ -62,7 +63,7 @@ def hash_module_attributes(module: nn.Module) -> dict[str, bytes]:
 
 
 def hash_frozen_tensors(module: nn.Module) -> dict[str, bytes]:
-    """Return hashes, by name, of a module's frozen parameters and buffers."""
+    """Return a dict that maps the names of a module's frozen parameters and buffers to hashes of their values."""
     frozen = {name: value for name, value in module.named_parameters() if not value.requires_grad}
     return hash_variables(frozen | dict(module.named_buffers()))
 

@@ -21,8 +21,8 @@ BUILTIN_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 class ModuleAttributeSnapshot:
     """A snapshot of the Python attributes of a PyTorch module and its submodules, to undo later changes to them.
 
-    The snapshot copies plain data and instances of user classes. It only stores references to tensors, submodules,
-    hooks and objects from libraries.
+    The snapshot copies plain data, such as lists, and instances of user classes. It does not copy tensors, submodules,
+    hooks or objects from libraries, so it cannot undo in-place changes to those.
     """
 
     def __init__(self, module: nn.Module) -> None:

@@ -16,7 +16,8 @@ def pool_and_relu(x: Tensor) -> Tensor:
 
 
 def store_channels_last(x: Tensor) -> Tensor:
-    """Return a batch of images in the channels-last memory format. Unlike `memory_format=`, this works under `vmap`."""
+    """Return a batch of images in PyTorch's channels-last memory format."""
+    # `x.contiguous(memory_format=torch.channels_last)` does not work under `vmap`.
     return x.permute(0, 2, 3, 1).contiguous().permute(0, 3, 1, 2)
 
 

@@ -46,7 +46,7 @@ def share_frozen_parameters(
     Parameters
     ----------
     module : a newly built module. Its frozen parameters keep their values and types.
-    device : where the module will run. The modules of one process also share their copy on a GPU.
+    device : where the module will run. On a GPU, all modules of one process share one copy of the frozen parameters.
     writable : whether the module's frozen parameters may be modified in place. The module then gets a copy-on-write
         view, which takes memory only for the pages that are written.
 
@@ -88,7 +88,7 @@ def are_tensors_bitwise_equal(one: Tensor, other: Tensor) -> bool:
 class SharedMemorySegment:
     """A memory-mapped file with the frozen parameters of one model, which several processes can share.
 
-    The segment owns the file descriptor `file`, and closes it.
+    The constructor takes an open file descriptor. The caller must not close it, because this object does so.
     """
 
     def __init__(self, file: int, key: str, frozen: Mapping[str, Tensor]) -> None:
@@ -124,9 +124,9 @@ class SharedMemorySegment:
 
 
 def _find_shareable_parameters(module: nn.Module) -> dict[str, Tensor]:
-    """Return, by name, the frozen parameters of a module that can be moved to memory shared between processes.
+    """Return a dict of the module's frozen parameters that can be moved to memory shared between processes.
 
-    They must be large, dense CPU tensors that are not views of a trainable parameter or of a buffer.
+    A parameter qualifies if it is a large, dense CPU tensor, and is not a view of a trainable parameter or of a buffer.
     """
     changing = (*(value for value in module.parameters() if value.requires_grad), *module.buffers())
     storages = {value.untyped_storage().data_ptr() for value in changing if value.layout == torch.strided}
@@ -142,12 +142,10 @@ def _find_shareable_parameters(module: nn.Module) -> dict[str, Tensor]:
 
 
 def _compute_parameter_byte_offsets(frozen: Mapping[str, Tensor]) -> dict[str, int]:
-    """Return the byte offset at which each frozen parameter is stored in a shared memory segment.
-
-    Each parameter keeps its original memory alignment, because alignment can affect rounding in Intel's MKL.
-    """
+    """Return the byte offset at which each frozen parameter is stored in a shared memory segment."""
     offsets, end = {}, 0
     for name, value in frozen.items():
+        # Each parameter keeps its original memory alignment, because alignment can affect rounding in Intel's MKL.
         offsets[name] = end + (value.data_ptr() - end) % _ALIGNMENT
         end = offsets[name] + value.nbytes
     return offsets
@@ -197,7 +195,7 @@ def _list_shared_memory_segments(
 
 
 def _write_weights_to_memory_file(key: str, frozen: Mapping[str, Tensor]) -> int:
-    """Write frozen parameters into a new anonymous file for sharing, and return its file descriptor."""
+    """Write a model's frozen parameters into an unnamed file that processes can share. Return its file descriptor."""
     seals = hasattr(os, "memfd_create")
     flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING if seals else 0
     with open(os.memfd_create(f"fedsim-frozen-{key}", flags), "wb") if seals else tempfile.TemporaryFile() as file:
@@ -214,10 +212,10 @@ def _write_weights_to_memory_file(key: str, frozen: Mapping[str, Tensor]) -> int
 
 @contextmanager
 def _lock_shared_memory_registry() -> Iterator[Path | None]:
-    """Lock and yield the folder whose files tell other processes where to find frozen weights in shared memory.
+    """Lock and yield the folder in which processes list the frozen model weights that they hold in shared memory.
 
-    The lock ensures that processes that start together create only one shared copy. Yield None if the folder is
-    unavailable.
+    Without the lock, processes that start at the same time would each create their own copy of the weights. Yield None
+    if the folder cannot be used.
     """
     if not hasattr(os, "memfd_create"):
         yield None

@@ -12,15 +12,16 @@ from torch.func import functional_call
 
 
 def call_with_parameters(module: nn.Module, parameters: Mapping[str, Tensor], x: Tensor) -> Any:
-    """Return `module(x)` computed with other parameter values, named as in `named_parameters()`.
+    """Return `module(x)`, computed with the given parameter values instead of the module's own.
 
-    If a layer is registered under several names, `torch.func.functional_call` replaces its parameters several times,
-    and then restores the wrong ones. This function replaces each parameter once, so the module is unchanged afterwards.
+    `parameters` uses the names from `module.named_parameters()`. The module is unchanged afterward.
     """
     if isinstance(module, torch.jit.ScriptModule):  # functional_call accepts TorchScript only as a submodule.
         return call_with_parameters(
             nn.Sequential(module), {f"0.{name}": value for name, value in parameters.items()}, x
         )
+    # If a layer is registered under several names, `functional_call` would replace its parameters several times, and
+    # then restore the wrong ones. Each parameter is therefore replaced only once.
     replacements = {id(value): parameters[name] for name, value in module.named_parameters() if name in parameters}
     slots = {
         f"{path}.{key}" if path else key: replacements[id(value)]
@@ -32,10 +33,10 @@ def call_with_parameters(module: nn.Module, parameters: Mapping[str, Tensor], x:
 
 
 def find_tensors_sharing_memory(module: nn.Module) -> list[list[tuple[str, Tensor]]]:
-    """Return the groups of (name, tensor) in which a trainable parameter shares memory with another tensor.
+    """Find a module's trainable parameters that share memory with another parameter or buffer.
 
-    One `Parameter` object that is used in two places is one tensor, and does not count. Disjoint slices of one flat
-    vector do not count either.
+    Return one list of (name, tensor) pairs for each group of tensors that share memory. A single `Parameter` object
+    that two layers use is not reported. Neither are slices of one vector that do not overlap.
 
     >>> module = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 3))
     >>> module[1].weight = nn.Parameter(module[0].weight.T)

@@ -53,9 +53,9 @@ def load_initial_weights(module: nn.Module, weights: WeightsFile) -> None:
 def match_state_dict_names(saved: Collection[str], wanted: Collection[str]) -> dict[str, str]:
     """Map each tensor name in a weights file to the module's name for it. A name without a match maps to itself.
 
-    `DataParallel` and `DistributedDataParallel` add `module.` to the names of the module that they wrap, and
-    `torch.compile` adds `_orig_mod.`. Either side may have been wrapped, as a whole or in parts. An exact match takes
-    precedence, and an ambiguous match is not used.
+    The names can differ because wrappers add prefixes: `DataParallel` and `DistributedDataParallel` add `module.`, and
+    `torch.compile` adds `_orig_mod.`. These prefixes are ignored anywhere in a name, both in the file and in the
+    module. An identical name is preferred. A name with several possible matches counts as having none.
 
     >>> match_state_dict_names(["module._orig_mod.fc.weight", "module.extra"], ["fc.weight"])
     {'module._orig_mod.fc.weight': 'fc.weight', 'module.extra': 'module.extra'}

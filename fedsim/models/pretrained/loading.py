@@ -153,7 +153,7 @@ def silence_transformers() -> Iterator[None]:
 
 
 def _load_pretrained(model: PretrainedOptions, loader: str, what: str, **options: Any) -> Any:
-    """Load a model, tokenizer or configuration with one of the Auto classes of transformers, and explain any error."""
+    """Load a Hugging Face model, tokenizer or configuration. If that fails, raise ScenarioError with the reason."""
     folder = model.locate_files().folder
     try:
         with silence_transformers():
@@ -183,9 +183,9 @@ def _architecture_supports_task_head(config: PreTrainedConfig, head: str) -> boo
 def _find_task_head_layers(
     model: PretrainedOptions, module: PreTrainedModel, newly_initialized: Collection[str]
 ) -> tuple[str, ...]:
-    """Return the names of the layers that form a pretrained model's task head, such as its classifier.
+    """Return the names of the layers that form a pretrained model's output head, such as its classifier.
 
-    A pooling layer, such as BERT's pooler, is included if it has no pretrained weights.
+    A pooling layer, such as BERT's pooler, counts as part of the head if it has no pretrained weights.
     """
     outer = {name: layer for name, layer in module.named_children() if layer is not module.base_model}
     head = [name for name, layer in outer.items() if next(layer.parameters(), None) is not None]

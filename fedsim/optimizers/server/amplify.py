@@ -56,9 +56,9 @@ class Amplify(UpdateTransform):
     """The amplification factor; 1 has no effect."""
 
     def init(self, params: Parameters) -> AmplifyState:
-        """Return the initial state of the server optimizer `amplify`, which holds the initial global model.
+        """Return the initial state of the server optimizer `amplify`, which is the initial global model.
 
-        This optimizer periodically scales up the model's change since the model in its state.
+        The optimizer needs this model to measure the change during the first `period` rounds, which it then scales up.
         """
         return AmplifyState(params)
 
@@ -79,10 +79,10 @@ class Amplify(UpdateTransform):
         return state, self.factor * update + (self.factor - 1) * change / server.lr
 
     def apply_without_update(self, state: AmplifyState, server: ServerStepInfo) -> tuple[AmplifyState, Vector | None]:
-        """Return the new state and the server update for a round in which no client update was aggregated.
+        """Return the optimizer's new state and the server update for a round without any client updates.
 
-        The server optimizer `amplify` acts once every `period` rounds, even if that round is empty. Its update then
-        multiplies the model's change over the last `period` rounds by `factor`. In other rounds, the update is None.
+        Every `period` rounds, this optimizer scales up the model's change over those rounds by `factor`. It does so
+        even if the last of those rounds has no client updates. In all other rounds, the returned update is None.
         """
         state = self._save_model_at_period_start(state, server)
         if server.round % self.period or np.array_equal(server.params, state.origin):

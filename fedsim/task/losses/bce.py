@@ -46,7 +46,8 @@ class Bce(ElementwiseLoss):
     def compute_fisher_scores(self, output: Tensor) -> Tensor:
         """Transform binary logits into values whose squared gradients are the diagonal Fisher information.
 
-        The value for a logit z is sqrt(p (1 - p)) z with p = sigmoid(z). The square root is detached from the graph.
+        For a logit z with the probability p = sigmoid(z), the value is sqrt(p (1 - p)) z. Autograd treats the square
+        root as a constant.
         """
         probability = output.detach().sigmoid()
         return (probability * (1.0 - probability)).sqrt() * output

@@ -53,21 +53,18 @@ class CrossEntropy(Loss):
         return cross_entropy(output, y)
 
     def compute_weighted_loss_sum(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
-        """Return the sum of the examples' cross-entropies, each multiplied by its weight in `scale`.
-
-        It multiplies by one-hot labels, because indexing has no deterministic backward pass on some GPUs.
-        """
+        """Return the sum of the examples' cross-entropies, each multiplied by its weight in `scale`."""
         import torch
 
         logs = torch.log_softmax(output, dim=1)
+        # One-hot labels replace indexing, which has no deterministic backward pass on some GPUs.
         onehot = (y[:, None] == torch.arange(logs.shape[1], device=y.device)).to(logs.dtype)
         return -((logs * onehot).sum(1) * scale).sum()
 
     def compute_fisher_scores(self, output: Tensor) -> Tensor:
-        """Transform logits into values from which autograd computes the diagonal Fisher information.
+        """Transform logits into values whose squared gradients sum to the diagonal Fisher information.
 
-        The value for a class with probability p is sqrt(p) log p, with the square root detached from the graph. The
-        squared gradients of these values sum to the Fisher information.
+        For a class with the predicted probability p, the value is sqrt(p) log p. Autograd treats sqrt(p) as a constant.
         """
         import torch
 
@@ -80,11 +77,11 @@ class CrossEntropy(Loss):
         """Return each client's weighted cross-entropy, and its gradient with respect to the logits.
 
         For an example with logits z, label y and the weight `scale`, the gradient is scale * (softmax(z) - onehot(y)).
-        The class axis is moved to the front, because a softmax over the first axis is vectorized and several times as
-        fast.
         """
         import torch
 
+        # The class axis moves to the front, because a softmax over the first axis is vectorized and several times as
+        # fast.
         front = torch.add(logits.permute(2, 0, 1), bias.t().unsqueeze(2))  # (classes, clients, batch)
         logs, labels = self.log_softmax(front), y.unsqueeze(0)
         losses = logs.gather(0, labels).squeeze(0).mul_(scale).sum(1).neg_()

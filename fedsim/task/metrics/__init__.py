@@ -35,9 +35,10 @@ def parse_metric_short_name(short_name: str) -> dict[str, Any]:
 
 
 def find_configured_metric(name: str) -> Any:
-    """Return the metric with the given name, or None if there is none.
+    """Return the evaluation metric with the given name, or None if there is none.
 
-    The metrics of scenarios that this process has loaded are searched first, and then the built-in metrics.
+    It may be a built-in metric, or one from a scenario that this process has loaded. If both have the name, the
+    scenario's metric is returned.
     """
     return configured_metrics.get(name) or find_builtin_metric(name)
 

@@ -60,12 +60,10 @@ class Auroc(TaskMetric):
 
 
 def _compute_binary_auroc(scores: npt.NDArray[np.float64], y: npt.NDArray[Any]) -> float:
-    """Return the area under the ROC curve for binary targets.
-
-    torchmetrics receives the ranks of the scores instead of the scores, because it would apply a sigmoid to raw scores.
-    """
+    """Return the area under the ROC curve for binary targets."""
     import torch
     from torchmetrics.functional.classification import binary_auroc
 
+    # torchmetrics would apply a sigmoid to raw scores, so it receives their ranks, scaled to [0, 1).
     ranks = np.unique(scores, return_inverse=True)[1] / len(scores)
     return float(binary_auroc(torch.from_numpy(ranks), torch.from_numpy(y != 0).long()))

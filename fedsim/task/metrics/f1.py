@@ -16,12 +16,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class F1(TaskMetric):
-    """F1 = 2 TP / (2 TP + FP + FN): macro F1 for class scores, but positive-class F1 for a single `bce` output.
+    """The F1 score, 2 TP / (2 TP + FP + FN). How it is averaged depends on the training loss.
 
-    With class scores (`cross_entropy`) it is the mean over the classes, also when there are two. Classes that never
-    occur and are never predicted are left out. With binary outputs (`bce`) it is the mean over the outputs of each
-    output's positive-class F1, and an output without true or predicted positives counts as 0. To compare the two losses
-    on a binary task, use `f1_binary` or `f1_macro`, which mean the same under both.
+    - With the loss `cross_entropy`, it is the mean F1 over the classes (macro F1), even with only two classes. Classes
+      that never occur and are never predicted are left out.
+    - With binary cross-entropy (`bce`), it is the F1 of the positive class, averaged over the model's outputs. An
+      output without actual or predicted positives scores 0.
+
+    The two values differ for binary classification. To compare the two losses, use the metric `f1_binary` or
+    `f1_macro`, whose definition does not depend on the loss.
     """
 
     kind: Literal["f1"] = "f1"
@@ -35,7 +38,8 @@ class F1(TaskMetric):
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Count each label's true positives, predicted positives and actual positives in a batch, for the F1 score.
 
-        The result ends with a flag, which is 1 if the model outputs class scores and 0 if it outputs binary logits.
+        Return the three arrays of counts, followed by a flag for the kind of model output: 1 for one score per class,
+        and 0 for binary logits.
         """
         import torch
 

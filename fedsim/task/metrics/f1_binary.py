@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class F1Binary(TaskMetric):
-    """F1 of class 1 in a task with two classes, like scikit-learn's `average="binary"`.
+    """The F1 score of class 1 in binary classification, like scikit-learn's `average="binary"`.
 
-    The score is 0 if there are no true or predicted positives.
+    The score is 0 if class 1 never occurs and is never predicted.
     """
 
     kind: Literal["f1_binary"] = "f1_binary"
@@ -28,7 +28,7 @@ class F1Binary(TaskMetric):
     supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes", "yes or no")
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
-        """Count the true positives, predicted positives and actual positives of class 1 in a two-class task."""
+        """Count the true positives, predicted positives and actual positives of class 1 in binary classification."""
         *counts, by_class = count_positives_by_class(output, y)
         if not by_class or len(counts[0]) != 2:
             got = f"{len(counts[0])} {'classes' if by_class else 'binary outputs'}"

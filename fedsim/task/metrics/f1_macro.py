@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 class F1Macro(TaskMetric):
     """Macro F1: the unweighted mean of the F1 scores of all classes, like scikit-learn's `average="macro"`.
 
-    A single `bce` output counts as two classes. With several `bce` outputs (multi-label classification) it is the mean
-    of the outputs' positive-class F1 scores.
+    A model with a single binary output (the loss `bce`) is treated as having two classes. For a model with several
+    binary outputs (multi-label classification), the result is the mean of each output's F1 for the positive class.
     """
 
     kind: Literal["f1_macro"] = "f1_macro"

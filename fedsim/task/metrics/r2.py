@@ -16,10 +16,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class R2(TaskMetric):
-    """R^2 = 1 - sum (y - output)^2 / sum (y - mean y)^2, averaged over the elements of the target.
+    """The coefficient of determination for regression: R^2 = 1 - sum (y - output)^2 / sum (y - mean y)^2.
 
-    For a constant target it is 1 if the outputs are exact, and 0 otherwise. To avoid cancellation, batches are combined
-    as in Chan, Golub and LeVeque, "Updating formulae and a pairwise algorithm for computing sample variances", 1979.
+    If the target y is a vector, the result is the mean over its components. If all examples have the same target, R^2
+    is 1 for exact predictions and 0 otherwise.
+
+    For numerical stability, the statistics of the batches are merged with the method of Chan, Golub and LeVeque,
+    "Updating formulae and a pairwise algorithm for computing sample variances", 1979.
     """
 
     kind: Literal["r2"] = "r2"

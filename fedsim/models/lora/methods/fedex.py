@@ -42,11 +42,14 @@ class FedEx(LoraMethod):
 def factorize_aggregation_error(coefficients: Vector, d_b: Vector, d_a: Vector) -> tuple[Vector, Vector]:
     """Return the error of averaging a layer's LoRA factors separately, as a sum of low-rank products.
 
-    The full error matrix is never formed.
+    The layer has a weight of shape (m, n) and LoRA factors B and A of rank r. Each client j of k clients has the
+    aggregation weight c_j, and sends the changes dB_j and dA_j of its factors. The error is the weighted sum of the
+    products minus the product of the weighted sums:
 
-    Each of k clients sends the changes dB_j and dA_j of its two factors. The factors have rank r, and adapt a weight of
-    shape (m, n). With the aggregated changes dB* and dA*, the error is sum_j c_j dB_j dA_j - dB* dA*. The result is two
-    arrays, L of shape (k, m, r) and R of shape (k, r, n), such that sum_j L_j R_j equals this error.
+        sum_j c_j dB_j dA_j - (sum_j c_j dB_j) (sum_j c_j dA_j)
+
+    The full error matrix is never formed. The result is two arrays, L of shape (k, m, r) and R of shape (k, r, n), such
+    that sum_j L_j R_j equals the error.
 
     Parameters
     ----------
@@ -60,8 +63,10 @@ def compute_aggregation_error_rank(coefficients: Vector, rank: int) -> int:
     """Return an upper bound on the rank of the correction that FedEx-LoRA adds to a pretrained weight.
 
     The correction compensates for averaging the LoRA factors separately. Its rank determines how many bytes the clients
-    download. `coefficients` are the clients' aggregation weights. Each client with a nonzero weight adds `rank`, the
-    rank of the LoRA adapter, to the bound. If the weights sum to 1, the bound counts one client fewer.
+    download.
+
+    `coefficients` are the clients' aggregation weights, and `rank` is the rank of the LoRA adapter. If k weights are
+    nonzero, the bound is k * rank. If the weights also sum to 1, the bound is (k - 1) * rank.
 
     >>> compute_aggregation_error_rank(np.array([0.5, 0.5]), 8)
     8
