@@ -23,8 +23,8 @@ def _get_dtype_name(dtype: np.dtype[Any]) -> str:
 class ZeroCopyFlowerArray(Array):
     """A Flower `Array` that wraps a NumPy array without copying it.
 
-    The array is not serialized within a process, nor on Ray, which transfers NumPy buffers directly. When Flower itself
-    sends the array, it reads the property `data`, which returns the usual `.npy` bytes.
+    Passing it within a process or through Ray needs no serialization, because Ray transfers NumPy buffers directly.
+    It is serialized to Flower's usual `.npy` bytes only on demand, when Flower reads the property `data` to send it.
     """
 
     def __init__(self, values: npt.NDArray[Any]) -> None:

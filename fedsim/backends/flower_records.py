@@ -63,7 +63,10 @@ def _decode_async_training_work(header: Mapping[str, Any], model: Any) -> AsyncT
 
 
 def encode_task(task: Task, model: Any) -> RecordDict:
-    """Encode a training task as Flower records. `model` is the round's `ArrayRecord`, which all messages share."""
+    """Encode the server's training instructions to one node as Flower records.
+
+    `model` is the Flower record with the global model. All messages of a round share this record.
+    """
     header: dict[str, Any] = {
         "round": task.round,
         "attempt": task.attempt,
@@ -102,9 +105,9 @@ def encode_task(task: Task, model: Any) -> RecordDict:
 
 
 def is_training_task(request: Task | RecordDict) -> bool:
-    """Return whether a request is a fedsim training task, as opposed to a message from a built-in Flower strategy.
+    """Return whether a message to a node is a fedsim training task, and not a message from a built-in Flower strategy.
 
-    The task may be a `Task` object or may be encoded as Flower records.
+    A task is recognized both as a Python object and in its encoded form as Flower records.
     """
     return isinstance(request, Task) or TASK in request
 
@@ -213,10 +216,11 @@ def decode_reply(content: RecordDict) -> Reply:
 def _read_task_header_and_arrays(content: RecordDict) -> tuple[dict[str, Any], list[npt.NDArray[np.float64]]]:
     """Return the JSON header and the arrays of a training task that is encoded as Flower records.
 
-    The first array holds the client ids (int64 viewed as float64). The other arrays hold the clients' weights in the
-    sums that the server requests. All arrays are packed into one entry of the record and the header into another,
-    because Flower spends time on checking the type of every entry.
+    The first array holds the client ids. Its dtype is float64, but its bytes must be read as int64. Each further array
+    holds the clients' weights in one of the weighted sums that the server needs.
     """
+    # All arrays are packed into one entry of the record and the header into another, because Flower spends time on
+    # checking the type of every entry.
     config_record: Any = content[TASK]
     header: dict[str, Any] = json.loads(config_record[HEADER])
     block = np.frombuffer(config_record[RAW], np.float64)
@@ -230,7 +234,7 @@ ACTION_RECORD = "peer"
 def encode_node_command(action: str, fields: Mapping[str, Any], /, **arrays: npt.NDArray[Any]) -> RecordDict:
     """Encode a command from the server to a node (group of clients), or the node's reply, as a Flower record.
 
-    `action` is the name, `fields` holds JSON values, and `arrays` holds one-dimensional arrays.
+    `action` is the command's name. Its data is given as JSON values in `fields` and as 1-D arrays in `arrays`.
 
     >>> decode_node_command(encode_node_command("merge", {"round": 3}, clients=np.array([1, 2])))
     ('merge', {'round': 3}, {'clients': array([1, 2])})

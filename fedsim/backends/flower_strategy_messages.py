@@ -27,7 +27,7 @@ def params_to_named_arrays(layout: Layout, params: Parameters) -> ArrayRecord:
 
 @dataclass(frozen=True)
 class TrainInstruction:
-    """The training request that a built-in Flower strategy sends to a client.
+    """The training instructions that a built-in Flower strategy sends to a client.
 
     `params` is the flat vector of the model's parameters, followed by the model's buffers. `proximal_mu` is the
     coefficient of FedProx's proximal term. `clipping_norm` is the norm to which the client clips its update; Flower's

@@ -18,7 +18,7 @@ class GpuPlacement:
 
     Attributes
     ----------
-    hosts : the number of hosts, not counting those of `engine.classes`.
+    hosts : the number of hosts. Hosts that the scenario dedicates to certain nodes (`engine.classes`) are not counted.
     reserved_gpus : the GPUs that each host reserves from Ray.
     memory_fraction : the fraction of one GPU's memory that each host may plan to use.
     idle_gpus : the number of GPUs that get no host.
@@ -75,9 +75,9 @@ def place_hosts_on_gpus(
     hosts : the number of hosts, or None for as many as fit.
     gpus_per_host : the GPUs that each host needs, or 0 to divide the GPUs among the hosts.
     resources : other resources that each host needs.
-    class_hosts : the number of additional hosts from `engine.classes`. They need the same fraction of a GPU.
-    spread : whether a host may reserve more than `gpus_per_host`. Ray fills one GPU with fractions before it uses the
-        next, so hosts only spread over all GPUs if they reserve the largest fraction that fits.
+    class_hosts : the number of additional hosts that the scenario dedicates to certain nodes (`engine.classes`).
+        Each needs as much of a GPU as the other hosts.
+    spread : whether a host may reserve more than `gpus_per_host`, so that the hosts spread over all GPUs.
 
     Examples
     --------
@@ -101,6 +101,8 @@ def place_hosts_on_gpus(
     total = hosts + class_hosts
     reserved = gpus_per_host
     if not gpus_per_host or (spread and gpus_per_host < 1):
+        # Ray fills one GPU with fractions before it uses the next. Hosts therefore spread over all GPUs only if they
+        # reserve the largest fraction that fits.
         for sharing in range(1, total + 1):
             fraction = floor(10_000 / sharing) / 10_000  # Ray counts in units of 0.0001
             if (

@@ -60,7 +60,7 @@ class CollectedReplies:
 def cast_replies_to_flower_messages(replies: Iterable[Message | Reply]) -> Iterable[Message]:
     """Cast the nodes' replies to Flower `Message` objects for the type checker, without changing them.
 
-    Use this when the requests were Flower messages.
+    Use this only for replies to Flower messages.
     """
     return cast(Iterable[Message], replies)
 
@@ -210,16 +210,15 @@ class NodeGrid(FlowerGridWithFixedNodes):
     def pick_one_node_per_host(self) -> list[int]:
         """Return one node (group of clients) per worker process, so that a call to these nodes reaches each worker.
 
-        The list is empty if this backend cannot evaluate models in its workers.
+        fedsim uses such calls to evaluate the model in the workers. The list is empty if the backend cannot do that.
         """
         return []
 
     def check_client_state_not_lost(self, method: str) -> None:
         """Raise HostLostError if a worker process died and the state of its clients has not been restored yet.
 
-        The check runs before each remote call to the workers, so that no checkpoint is saved with incomplete state.
-        `method` is the name of the method to be called. The method `restore`, which reloads the state, is always
-        allowed.
+        Call this before calling a method on the workers, so that no checkpoint is saved with incomplete state. Pass
+        that method's name as `method`. No error is raised for `restore`, because that method reloads the lost state.
         """
         if self.has_lost_state and method != "restore":
             raise HostLostError(

@@ -16,9 +16,9 @@ WAIT_NOTICE_S = 10.0
 class HeartbeatTimer:
     """Measures the time since a worker process last sent a heartbeat to the main process, to detect frozen workers.
 
-    The main process may itself be paused, for example because the job is suspended or the machine is swapping. The
-    worker may then have been paused too. A long pause between two checks therefore counts as only one heartbeat
-    interval.
+    The main process checks for heartbeats regularly. A long gap between two checks means that the main process itself
+    was paused, for example by Ctrl-Z or by swapping. The worker may have been paused too, so the timer counts such a
+    gap as only one heartbeat interval.
     """
 
     def __init__(self) -> None:

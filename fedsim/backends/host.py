@@ -59,7 +59,7 @@ class HostSettings:
     gossip : the settings of decentralized training, if any.
     custom_training : the user's custom local training, if any.
     uplink : how clients compress what they send.
-    deterministic : the value of `engine.deterministic`.
+    deterministic : whether to use deterministic algorithms (the scenario key `engine.deterministic`).
     gpu_share : the fraction of a GPU's memory that one host may plan to use.
     gpus : the CUDA_VISIBLE_DEVICES of each worker process. Ray assigns GPUs itself.
     buffered : whether the server is asynchronous, with a buffer of updates.
@@ -135,9 +135,9 @@ class Host:
         )
 
     def _create_node_trainer(self, node: int) -> Trainer:
-        """Return the trainer for a node.
+        """Return the object that runs local training for a node (group of clients).
 
-        With personalization, it has a separate store for the node's personal models.
+        With personalization, each node gets its own trainer, which keeps the personal models of that node's clients.
         """
         if not isinstance(self.trainer, PersonalTrainer):
             return self.trainer
@@ -169,9 +169,9 @@ class Host:
         return {name: create(path, name=name) for name, path in paths.items()}
 
     def handle(self, node: int, content: RecordDict) -> RecordDict:
-        """Run the training request in one Flower message from the server, and return the reply.
+        """Train the clients that one Flower message from the server asks for, and return the reply.
 
-        The request is either a fedsim training task or an instruction from one of Flower's built-in strategies.
+        The message holds either a fedsim training task or an instruction from one of Flower's built-in strategies.
         """
         # Imported here, because worker processes that get only tasks never need to load Flower.
         from fedsim.backends import flower_records
@@ -231,9 +231,9 @@ class Host:
         )
 
     def _get_trainer(self, proximal_mu: float | None) -> Trainer:
-        """Return a trainer that uses the proximal coefficient `proximal_mu`, as sent by Flower's FedProx.
+        """Return the object that runs local training, with `proximal_mu` as the coefficient of FedProx's proximal term.
 
-        If it is None, the trainer uses the coefficient from the scenario.
+        Flower's FedProx strategy sends this coefficient. If `proximal_mu` is None, the scenario's coefficient is used.
         """
         if proximal_mu is None or proximal_mu == self.plan.work.proximal_mu:
             return self.trainer
@@ -254,14 +254,16 @@ class Host:
     ) -> tuple[list[Any], float, PublishedModels]:
         """Train this process's clients for one round.
 
-        `calls` holds pairs of a node (group of clients) and the server's request to that node. The requests run in node
-        order. A `Task` is answered with a `Reply`, and a Flower `RecordDict` with another `RecordDict`.
+        `calls` holds pairs of a node (group of clients) and the server's message to that node. The nodes train in
+        ascending order.
 
-        Return the replies, the seconds taken, and an empty collection. In decentralized training, `GossipHost` uses
-        that third value for the models that it shares with other processes.
+        Return three values: the nodes' replies, the training time in seconds, and the client models to share with other
+        processes. Only decentralized training shares models, so the third value is always empty in this class.
         """
         began = perf_counter()
         calls = sorted(calls, key=lambda call: call[0])  # The sums must not depend on the order of arrival.
+        # A `Task` is answered with a `Reply`, and a Flower `RecordDict` with another `RecordDict`.
+        # The empty third value matches the result of `GossipHost.handle_all`.
         if all(isinstance(request, Task) for _, request in calls):
             return self._train_tasks(calls), perf_counter() - began, {}
         from fedsim.backends import flower_record_pickling, flower_records

@@ -42,7 +42,8 @@ class LostError(Exception):
 class WorkerRoundJob:
     """The work that one host (worker process) does in one round.
 
-    Each item of `calls` is a tuple of a node, its task or Flower message, and any extra values that the backend needs.
+    `calls` has one tuple for each message to the host. The tuple holds the destination node (group of clients), then
+    the training task or Flower message, and then any extra values that the backend needs.
     """
 
     host: int
@@ -54,8 +55,8 @@ class WorkerRoundJob:
     def list_tasks_with_clients(self) -> list[tuple[tuple[Any, ...], Ids]]:
         """List the training tasks that a worker process runs in one round, each with the ids of its clients.
 
-        Return pairs ((node, task, ...), client ids), where the node is the group of clients that receives the task.
-        Messages of Flower's built-in strategies are skipped.
+        Return (call, client ids) pairs. A call is a tuple that starts with a node (group of clients) and its task.
+        Messages of Flower's built-in strategies are left out.
         """
         return [
             (call, flower_records.read_task_clients(call[1]))
@@ -77,13 +78,15 @@ class WorkerPoolInterface(Protocol):
         """Start a method call in a worker process, and return a reference to pass to `wait`."""
 
     def wait(self, reference: Any, host: int, doing: str, limit_s: float | None = None) -> Any:
-        """Wait for the result of a call to a worker process. Its arrays may be overwritten by the worker's next call.
+        """Wait for the result of a call to a worker process, and return the result.
+
+        The worker's next call may overwrite the arrays in the result, so copy any that you need for longer.
 
         Raises
         ------
-        LostError : the host died, froze, or took longer than `limit_s`.
-        FedsimError : the host raised this error.
-        ClusterLostError : the host failed with an unexpected error.
+        LostError : the worker died, froze, or took longer than `limit_s` seconds.
+        FedsimError : the worker raised this error.
+        ClusterLostError : the worker failed with an unexpected error.
         """
 
     def wait_for_result_copy(self, reference: Any, host: int, doing: str) -> Any:
@@ -145,10 +148,11 @@ class WorkerPoolGrid(NodeGrid):
     costs : the predicted cost of each node, used to assign nodes to hosts.
     hosts : the number of general-purpose hosts. They train all nodes that have no dedicated hosts.
     resources : the Ray resources that each general-purpose host reserves.
-    classes : the groups of nodes that have dedicated hosts, from `engine.classes`.
-    stateful : whether hosts store client state. If so, nodes never move and a lost host's work cannot simply be
-        retried.
-    predict : predicts the cost of a node's task. If given and hosts are stateless, nodes are reassigned every round.
+    classes : the groups of nodes that have dedicated hosts, from the scenario key `engine.classes`.
+    stateful : whether hosts keep client state between rounds. If so, each node stays on one host, and the work of a
+        lost host cannot simply be sent again.
+    predict : a function that predicts the cost of a node's task. If it is given and `stateful` is false, the nodes are
+        assigned to hosts again in every round.
     """
 
     kind: str
@@ -204,10 +208,10 @@ class WorkerPoolGrid(NodeGrid):
     def build_host_jobs(
         self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]
     ) -> Iterable[WorkerRoundJob]:
-        """Group a round's training requests into one job for each worker process.
+        """Group a round's training messages into one bundle for each worker process.
 
-        `shares` maps each worker's number to the round number and the worker's requests. The requests map a unique
-        request id to the destination node (group of clients) and its training task or Flower message.
+        `shares` maps each worker's number to a pair: the round number, and a dict of the worker's messages by id. Each
+        value in that dict is the destination node (group of clients) with its training task or Flower message.
         """
 
     @abstractmethod
@@ -215,7 +219,7 @@ class WorkerPoolGrid(NodeGrid):
         """Send one round's training work to its worker process, and return a reference for waiting on the result."""
 
     def send_jobs(self, jobs: Sequence[WorkerRoundJob]) -> None:
-        """Send all jobs of a round to their worker processes, without waiting for the results."""
+        """Send each worker process its training work for a round, without waiting for the results."""
         for job in jobs:
             job.reference = self.send_job(job)
 
@@ -243,10 +247,10 @@ class WorkerPoolGrid(NodeGrid):
         )
 
     def assign_hosts_and_send_requests(self, round: int, work: Mapping[str, tuple[int, Task | RecordDict]]) -> None:
-        """Choose a worker process for each of a round's training requests, and send the requests.
+        """Choose a worker process for each of a round's training messages, and send the messages.
 
-        `work` maps a unique request id to the destination node (group of clients) and its training task or Flower
-        message. The replies are returned later under the same ids.
+        `work` maps a unique message id to a pair: the destination node (group of clients), and that node's training
+        task or Flower message. The replies are returned later under the same ids.
         """
         host_of = self.choose_host_for_each_node(work.values())
         self.send_requests_to_chosen_hosts(
@@ -254,9 +258,9 @@ class WorkerPoolGrid(NodeGrid):
         )
 
     def send_requests_to_chosen_hosts(self, round: int, work: Mapping[str, tuple[int, int, Task | RecordDict]]) -> None:
-        """Send each of a round's training requests to the worker process that was chosen for it.
+        """Send each of a round's training messages to the worker process that was chosen for it.
 
-        `work` maps a unique request id to three values: the worker's number, the destination node (group of clients),
+        `work` maps a unique message id to three values: the worker's number, the destination node (group of clients),
         and the node's training task or Flower message.
         """
         shares: dict[int, dict[str, tuple[int, Task | RecordDict]]] = {}
@@ -336,11 +340,12 @@ class WorkerPoolGrid(NodeGrid):
     def _compute_job_time_limit(self, job: WorkerRoundJob) -> float | None:
         """Return how many seconds a worker process may take to train its clients in one round.
 
-        Return None (no limit) if `client.timeout_s` is not set. The limit is generous, so that the worker has time to
-        find slow clients itself. The worker first trains the clients in batches, and after a timeout one by one.
+        Return None (no limit) if the scenario sets no time limit per client (`client.timeout_s`).
         """
         if self.timeout_s is None or not job.list_tasks_with_clients():
             return None
+        # The limit is generous, so that the worker has time to find slow clients itself. The worker first trains the
+        # clients in batches, and after a timeout one by one.
         return TIMEOUT_MARGIN_S + 3 * self.timeout_s * sum(len(clients) for _, clients in job.list_tasks_with_clients())
 
     def _replace_host(self, job: WorkerRoundJob, lost: LostError) -> None:
@@ -399,7 +404,7 @@ class WorkerPoolGrid(NodeGrid):
         self.notice(text, kind=kind, host=f"host-{job.host}", round=job.round)
 
     def replace_lost_hosts(self) -> None:
-        """Wait for the worker processes to finish their pending jobs, and replace those that have died or frozen."""
+        """Wait for the worker processes to finish their pending work, and replace those that have died or frozen."""
         self.has_lost_state = self.stateful
         self.published = []
         jobs, self._jobs = self._jobs, {}

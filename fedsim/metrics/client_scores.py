@@ -22,11 +22,11 @@ Vectors = dict[str, npt.NDArray[np.generic]]
 
 @dataclass(frozen=True)
 class ClientScores:
-    """The values of one task metric, such as accuracy, for each of M evaluated clients.
+    """The values of one evaluation metric, such as accuracy, for each of M evaluated clients.
 
     Attributes
     ----------
-    metric : the name of the task metric.
+    metric : the name of the evaluation metric.
     clients : (M,) the clients' ids.
     values : the metric's values (M,) for each kind of model. The kinds are `client` (the global model), `personal`
         (the client's personalized model) and `last_seen` (the model that the client last trained).

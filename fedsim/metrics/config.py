@@ -98,7 +98,8 @@ class MetricsConfig:
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Validate the scenario's `metrics` section, and yield a (key, error message) pair for each invalid setting.
 
-        The addresses of the database and of the service must be valid, and `token_env` requires `service`.
+        The addresses of the database and of the `fedsim serve` service must be valid. The key `token_env`, which names
+        the environment variable with the service's access token, is allowed only if a service is set.
         """
         if self.store is not None:
             from fedsim.metrics.database_address import parse_store_address
@@ -122,7 +123,8 @@ class MetricsConfig:
 
         Raises
         ------
-        ScenarioError : the token variable is not set, or a required package is not installed.
+        ScenarioError : the environment variable with the service's access token is not set, or a required package is
+            not installed.
         """
         from fedsim.metrics.sinks import remote
 

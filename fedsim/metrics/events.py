@@ -42,7 +42,7 @@ class RunStarted:
     name, strategy, seed : the scenario's name, the strategy's name and the random seed.
     num_clients, rounds : the number of clients and the planned number of rounds.
     scenario : the resolved scenario as YAML text.
-    scenario_hash, schedule_hash : hashes of the settings and of the participation schedule.
+    scenario_hash, schedule_hash : hashes of the run's settings and of its sequence of participating clients.
     versions : the versions of fedsim, Python and the libraries that affect numerical results.
     folder, store : the run folder and the database address, for display.
     wall_time : the time of the event, in seconds since the Unix epoch.
@@ -122,8 +122,9 @@ class Evaluated:
 class Notice:
     """The event that a run emits when something unexpected happens, such as a client's crash or a lost worker process.
 
-    Two notices count as duplicates if they differ only in `text` and `wall_time`. When a run returns to a checkpoint,
-    the notices about individual clients in later rounds are discarded. All other notices are kept.
+    The results database treats two notices as duplicates if they differ only in their message and time. When a run
+    returns to a checkpoint, the database discards the notices about individual clients in the rounds after that
+    checkpoint. It keeps all other notices.
 
     Attributes
     ----------

@@ -104,7 +104,7 @@ _COUNT_UNITS = frozenset({"clients", "nodes", "messages", "bytes", "0/1", "round
 
 @dataclass(frozen=True)
 class Round:
-    """The state after one round, from which a custom metric computes its value (`Metric.of`). Do not modify it.
+    """The state after one round, from which a custom metric computes its value. Treat it as read-only.
 
     Attributes
     ----------
@@ -140,14 +140,17 @@ class Metric:
     unit : "1" for a dimensionless number. "norm" and "norm^2" are lengths in parameter space.
     meaning : the description in the metrics reference.
     better : "higher", "lower", or None if neither is better.
-    when : the features that a run must use to report the metric, such as a virtual clock. `FACTS` lists them.
+    when : the features that a run must use to report the metric, such as a virtual clock. The constant `FACTS` lists
+        the names of all features.
     column : whether the metric is a column of rounds.csv.
-    tagged : whether the metric has several values per round, each reported as `<name>.<tag>`.
+    tagged : whether the metric has several values per round. Each value's name then has a suffix after a dot, as in
+        `probe_variance.fedvarp`.
     reproducible : False if two runs of the same scenario may give different values, as for wall-clock times.
     signed : whether values may be negative.
     most : the upper bound of the values.
     title : the display name. The default is `name` with spaces for underscores.
-    of : a function that computes the value from a `Round`. None if the engine or the strategy reports the value.
+    of : a function that computes the value from the state after a round (a `Round` object). It is None if the engine
+        or the strategy reports the value.
 
     Examples
     --------
@@ -216,7 +219,7 @@ def define_multi_valued_metric(
 
 
 def define_test_metric(metric: TaskMetric) -> Metric:
-    """Define the metric `test_<name>`: a task metric, such as accuracy, measured on the test data."""
+    """Define the metric `test_<name>`, which reports an evaluation metric, such as accuracy, on the test data."""
     return Metric(
         f"test_{metric.name}",
         metric.unit,
@@ -265,9 +268,10 @@ def _define_client_summary_metrics(
 
 
 def define_per_client_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
-    """Define the metrics that summarize a task metric, such as accuracy, over clients (the mean, for example).
+    """Define the metrics that summarize a per-client score, such as accuracy, with statistics such as the mean.
 
-    There is one set each for the global model, the personal models, and the models that the clients last trained.
+    Each statistic is defined three times: for the global model, for the clients' personal models, and for the models
+    that the clients last trained.
     """
     return _define_client_summary_metrics(
         metric.name, metric.unit, metric.better, metric.can_be_negative, metric.largest_possible_value
@@ -277,7 +281,7 @@ def define_per_client_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
 def define_per_cluster_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
     """Define the metrics of clustered federated learning, in which each group of clients has its own model.
 
-    They report a task metric, such as accuracy, separately for each group's model.
+    They report an evaluation metric, such as accuracy, separately for each group's model.
     """
     name, label = metric.name, metric.name.replace("_", " ")
     client_meaning = f"{name} of each cluster's model on its clients' own examples: mean over clients"

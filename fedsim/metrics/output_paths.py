@@ -32,8 +32,8 @@ class OriginalRunPaths(NamedTuple):
     def read(cls, run_folder: Path, home: Path | None = None) -> OriginalRunPaths:
         """Read the paths of the working directory and the run folder that were recorded when a run started.
 
-        If nothing was recorded, return the current working directory and `run_folder`. If `run_folder` is temporary and
-        will be moved after the run, pass its destination as `home`, which is then returned in its place.
+        If nothing was recorded, return the current working directory and `run_folder`. Some runs write to a temporary
+        folder that is moved afterward. For such a run, pass the final location as `home` to use it as the run folder.
         """
         try:
             working, run = json.loads((run_folder / RUN_INFO_FILE).read_text(encoding="utf-8"))["began"]
@@ -49,10 +49,10 @@ def resolve_output_path(path: str, run_folder: Path) -> Path:
 
 
 def locate_moved_output_path(path: Path, before: str, run_folder: Path) -> Path:
-    """Return the current location of an output file or folder, which may have moved together with the run folder.
+    """Return the current location of a run's output file or folder, which may have moved with the run folder.
 
-    `before` is the run folder's location when `path` was recorded. If the run folder has moved, return the path at the
-    same position relative to it, provided that this path exists.
+    `path` is the output's recorded location, and `before` is where the run folder was at that time. If the run folder
+    has moved since, the function applies the same move to `path`. It returns the new path only if that path exists.
     """
     now = os.path.abspath(run_folder)
     if now == before:

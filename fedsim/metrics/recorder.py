@@ -69,8 +69,8 @@ class RunEventRecorder:
     def close(self, timeout_s: float = 10.0) -> bool:
         """Deliver a run's remaining metric events to the sinks (destinations for metrics), and close the sinks.
 
-        Return False if a sink did not finish in time. The time limit for each sink is `timeout_s` seconds, or the
-        sink's attribute `patience_s` if that is longer. It is safe to call this method twice.
+        Return False if a sink did not finish within `timeout_s` seconds. A sink can ask for more time by setting its
+        attribute `patience_s`. It is safe to call this method twice.
         """
         began = time.monotonic()
         for thread in self._threads:

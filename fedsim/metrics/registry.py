@@ -89,7 +89,8 @@ def find_metric(name: str) -> Metric:
 def get_metric_definition(name: str) -> Metric | None:
     """Return the definition of a reported metric name, or None if the name is unknown.
 
-    Names derived from a task metric, such as `test_top_7`, are looked up in the most recently loaded task.
+    Some names, such as `test_top_7`, refer to an evaluation metric from the `task:` section of a scenario. For those,
+    the most recently loaded `task:` section is used.
 
     >>> get_metric_definition("test_top_7").name
     'test_top_7'
@@ -236,11 +237,12 @@ def list_csv_columns(names: Iterable[str]) -> tuple[str, ...]:
 
     Parameters
     ----------
-    names : the reported metric names. Those that are not columns, such as tagged metrics, are skipped.
+    names : the reported metric names. Metrics without a column are skipped, such as those that have several
+        values per round.
 
     Returns
     -------
-    The column names: `round` first, then the others in registry order.
+    The column names: `round` first, then the metrics in the order in which they were registered.
 
     Raises
     ------
@@ -263,16 +265,16 @@ def _sort_metric_names(names: Set[str]) -> tuple[str, ...]:
 def list_reported_metrics(facts: Iterable[Fact], strategy_metrics: Iterable[str] = ()) -> tuple[str, ...]:
     """Return the names of the metrics that a run reports, given the features that it uses, such as a virtual clock.
 
-    Metrics with several values per round (named `<name>.<tag>`) are left out.
+    Metrics with several values per round, such as one value per strategy, are left out.
 
     Parameters
     ----------
-    facts : the conditions that hold for the run, as keys of `FACTS`.
+    facts : the names of the features that the run uses, such as "clock". The constant `FACTS` lists all such names.
     strategy_metrics : the names of further metrics that the run's strategy reports.
 
     Returns
     -------
-    The metric names in registry order.
+    The metric names, in the order in which the metrics were registered.
 
     Examples
     --------

@@ -47,8 +47,10 @@ def format_row(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
 class RoundsCsvWriter:
     """Writes rounds.csv, the table with one row of metrics per round, during a run.
 
-    An existing file is continued; call `remove_rounds_after` to return to an earlier round. Before saving the
-    checkpoint of a round, call `flush_to_disk` and make sure that `last_written_round` has reached that round.
+    If the file exists, new rows are appended to it. Call `remove_rounds_after` to return to an earlier round.
+
+    A checkpoint must not be ahead of this file. Before saving one, call `flush_to_disk`, and check that the attribute
+    `last_written_round` has reached the checkpoint's round.
     """
 
     def __init__(self, path: str | Path, columns: Sequence[str]) -> None:
@@ -130,7 +132,10 @@ class RoundsCsvWriter:
         self._write_complete_rows()
 
     def add_evaluation(self, round: int, values: Mapping[str, float]) -> None:
-        """Add a round's evaluation metrics to its row and write the row. Round 0, the initial model, has no row."""
+        """Add a round's evaluation metrics to that round's row of rounds.csv, and write the row.
+
+        The evaluation of the initial model (round 0) has no row in the file.
+        """
         if round == 0:
             return
         assert self._waiting.get(round, ({}, False))[1], f"round {round} is not waiting for an evaluation"

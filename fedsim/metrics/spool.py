@@ -78,7 +78,10 @@ class UndeliveredEventFile:
         return str(parse_spool_file_header(first, self.path).get("store", ""))
 
     def append(self, events: Sequence[Event]) -> None:
-        """Append a run's undelivered events to the buffer file, and flush it to disk. On OSError, none is appended."""
+        """Append a run's undelivered events to the local buffer file, and flush the file to disk.
+
+        If this raises OSError, none of the events has been appended.
+        """
         content = "".join(event_to_json(event) + "\n" for event in events).encode()
         with self._mutex:
             file = self._open_and_lock_file(create=True)
@@ -96,11 +99,10 @@ class UndeliveredEventFile:
     def deliver_buffered_events(self, write: Callable[[Sequence[Event]], None]) -> int:
         """Deliver the metric events that were saved in a local file while the database or service was unavailable.
 
-        The events are passed in order to the callback `write`, and then the file is removed. Return the number of
-        events. Invalid lines are moved to a file with the suffix `.unreadable`.
+        The events are passed to the callback `write` in order and in batches, and then the file is removed. Invalid
+        lines are moved to a file with the suffix `.unreadable`. Return the number of delivered events.
 
-        Exceptions from `write` propagate. A later call on this object skips the batches that were delivered. Another
-        process may deliver those batches again, which is safe because writing an event twice has no further effect.
+        If `write` raises an exception, the exception propagates, and the next call continues with the failed batch.
         """
         count = 0
         while True:
@@ -115,6 +117,8 @@ class UndeliveredEventFile:
             if events:
                 write(events)
             count += len(events)
+            # Only this object knows the position. Another process may deliver the same batches again, which is safe
+            # because writing an event twice has no further effect.
             self._delivered = end  # Advance only after `write` succeeded, so that a failed batch is retried.
 
     def close(self) -> None:

@@ -48,15 +48,14 @@ class RequestLimits:
 
 @dataclass(frozen=True)
 class AccessRules:
-    """Who may use the HTTP service: the accepted tokens, host names and request sizes.
-
-    Without a token, the check of the host name protects against DNS rebinding.
+    """Who may use the HTTP service of `fedsim serve`: the accepted access tokens, host names and request sizes.
 
     Attributes
     ----------
-    token : the secret, or several separated by commas. None disables authentication.
-    hosts : the accepted names in the Host header. Empty accepts any name and requires a token.
-    limits : size and time limits for requests.
+    token : the secret access token, or several tokens separated by commas. None disables authentication.
+    hosts : the accepted names in the HTTP Host header. They protect a service without a token against DNS rebinding
+        attacks. If no names are given, any name is accepted, and `token` must be set.
+    limits : size and time limits for HTTP requests.
     """
 
     token: str | None = None
@@ -71,8 +70,8 @@ class AccessRules:
     def tokens(self) -> list[str]:
         """The access tokens that the HTTP service accepts.
 
-        The setting `token` may list several tokens, separated by commas. The unsplit value of the setting is accepted
-        too, because a single token may itself contain a comma.
+        The configured secret may list several tokens, separated by commas. The whole secret is accepted as a token too,
+        because a single token may contain a comma.
         """
         parts = [part.strip() for part in (self.token or "").split(",")]
         return list(dict.fromkeys(part for part in (self.token or "", *parts) if part))
@@ -84,9 +83,9 @@ class AccessRules:
         return any(matches)
 
     def identify_sender(self, headers: Headers) -> str | None:
-        """Return the hash of a request's access token, from its header or cookie, or None if it has no valid token.
+        """Identify the sender of an HTTP request: return a hash of the access token in the request's header or cookie.
 
-        If the service needs no token, every request has the anonymous identity "".
+        Return None if the request has no valid token. Return an empty string if the service requires no token.
         """
         if self.token is None:
             return ANONYMOUS_SENDER

@@ -21,13 +21,15 @@ def compute_connection_limit() -> int:
 
 
 class RequestTimeoutHttpProtocol(H11Protocol):
-    """An HTTP connection to the dashboard's server that is closed if the client sends no request in time.
+    """An HTTP connection to the dashboard's server that is closed if the browser sends no HTTP request in time.
 
-    The class also limits the number of connections. Connections that have not sent a request may use half of the
-    server's connection limit. The connections from one IP address may use three quarters of that limit.
+    The class also enforces two limits, as fractions of the server's maximum number of connections:
 
-    If a limit is exceeded, the oldest connection that has not sent a request is closed. If there is no such connection,
-    the new connection is closed.
+    - At most half may be connections that have not sent a request.
+    - At most three quarters may come from one IP address.
+
+    If a new connection exceeds a limit, the oldest connection that has not sent a request is closed. If there is no
+    such connection, the new connection is closed.
     """
 
     request_s = REQUEST_TIMEOUT_S

@@ -59,7 +59,7 @@ FORBIDDEN_ERROR: ResponseDeclarations = {
 
 
 def declare_error_responses_as_json(responses: ResponseDeclarations) -> ResponseDeclarations:
-    """Return OpenAPI declarations that mark the error responses as JSON, for a route that otherwise returns text."""
+    """Return the OpenAPI description of the error responses of an HTTP route that returns text, but errors as JSON."""
     return {status: _declare_error_body_as_json(declared) for status, declared in responses.items()}
 
 

@@ -41,12 +41,13 @@ def build_comparison_data(
 ) -> dict[str, Any]:
     """Return the data with which the dashboard compares runs on one metric: curves, confidence bands and a table.
 
-    Runs that differ only in their seed form a group, and each group has one confidence band. The band's x coordinate in
-    a round, such as the elapsed time, is averaged over the group's runs. Every curve is reduced to at most `points`
-    points, and keeps its last point.
+    Runs that differ only in their seed form a group. The result holds:
 
-    The table compares each group's final metric values with the first group's, paired by seed. Unsuccessful runs are
-    excluded from the bands and the table. The key `not_counted` holds a note about them.
+    - one curve per run, reduced to at most `points` points, which include the last point;
+    - one confidence band per group. Its x coordinates, such as elapsed times, are averages over the group's runs;
+    - a table that compares each group's final values with those of the first group, paired by seed.
+
+    Unsuccessful runs are left out of the bands and the table. Each band's key `not_counted` holds a note about them.
     """
     names = [metric, *AXES[axis]]
     series = read_metric_curves(store, {(description.run, name): -1 for description in runs for name in names})

@@ -83,7 +83,10 @@ class Store:
         self.open()
 
     def open(self) -> Store:
-        """Connect to the database and create or check its tables. Reopening after `close` reuses compiled queries."""
+        """Connect to the results database, and create or check its tables.
+
+        This method may be called again after `close`. The SQL queries that were already compiled are then reused.
+        """
         if self._file is not None:
             if self._create:
                 self._file.parent.mkdir(parents=True, exist_ok=True)
@@ -118,8 +121,9 @@ class Store:
     def write(self, events: Sequence[Event], sender: str | None = None) -> None:
         """Write the events of one or more runs to the database, in order and in one transaction.
 
-        `sender` identifies who sent the events to `fedsim serve` (a hash of their token). None means a local
-        process, which may write any run. Raises RunOwnershipError if a run belongs to another sender.
+        For events that `fedsim serve` received over HTTP, `sender` is the hash of the access token that came with them.
+        Raise RunOwnershipError if one of the runs was started with another token. A local process passes `sender=None`,
+        and may write to any run.
         """
         with self.write_transaction() as connection:
             if sender is not None:
@@ -192,7 +196,10 @@ class Store:
         return {round: array_from_bytes(dtype, json.loads(shape), data) for round, dtype, shape, data in rows}
 
     def notices(self, run: str) -> list[dict[str, Any]]:
-        """Return a run's notices (crashes, retries, ...) in order. `client` and `host` are None if not applicable."""
+        """Return a run's notices, which are reports of unexpected events such as crashes and retries, in order.
+
+        A notice's `client` and `host` fields are None unless it is about a particular client or worker process.
+        """
         table = schema.notices
         order = (table.c.round, table.c.wall_time, table.c.kind, table.c.client, table.c.host, table.c.attempt)
         with self._engine.connect() as connection:

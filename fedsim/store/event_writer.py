@@ -88,10 +88,9 @@ def _upsert_rows(connection: Connection, table: Table, rows: Sequence[Row]) -> N
     """Insert rows into a database table, many per SQL statement, and overwrite rows with the same primary key.
 
     The given rows must have distinct primary keys.
-
-    This avoids `executemany`, which is slow during training: sqlite3 would wait for Python's GIL after every row, and
-    keep the database locked meanwhile. The SQL is written by hand because SQLAlchemy would recompile it for every call.
     """
+    # This avoids `executemany`, which is slow during training: sqlite3 would wait for Python's GIL after every row, and
+    # keep the database locked meanwhile. The SQL is written by hand, because SQLAlchemy would recompile it every time.
     names, key = table.columns.keys(), table.primary_key.columns.keys()
     marks = ", ".join(["?" if connection.dialect.paramstyle == "qmark" else "%s"] * len(names))
     changed = ", ".join(f"{name} = excluded.{name}" for name in names if name not in key)

@@ -58,9 +58,9 @@ def find_missing_rounds(address: str | Path | URL, run: str, rounds: Sequence[Ro
 
 @lru_cache(maxsize=1)
 def _get_cached_database(address: str | Path | URL, thread: int) -> Store:
-    """Return the cached `Store` object of a results database. The caller has to open it.
+    """Return the object through which this process accesses a results database. The caller has to open it.
 
-    The cache lets the runs of a comparison or sweep reuse the compiled SQL queries.
+    The object is cached, so that the runs of a comparison or sweep reuse its compiled SQL queries.
     """
     with Store(address, create=False) as store:
         return store

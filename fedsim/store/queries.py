@@ -86,7 +86,8 @@ def read_run_list_change_marker(store: Store) -> tuple[int, float, int]:
 
 
 def list_metric_names(store: Store, run: str) -> list[str]:
-    """Return the names of a run's metrics. The query skips from name to name in the index instead of scanning it."""
+    """Return the names of the metrics that the results database holds for a run."""
+    # The recursive query skips from name to name in the index instead of scanning all of it.
     first = select(func.min(METRICS.metric).label("metric")).where(METRICS.run == run)
     hops = first.cte("hops", recursive=True)
     following = (
@@ -110,16 +111,14 @@ def read_metric_curves(
 ) -> dict[RunMetricKey, Series]:
     """Read metric curves from the results database, and return {(run id, metric name): (rounds, values)}.
 
-    `wanted` maps each requested (run id, metric name) pair to the round after which its curve starts. `most` is the
-    maximum number of points per curve. Pairs without values are omitted.
-
-    The rows are read directly from the database cursor, because creating SQLAlchemy's `Row` objects would take longer
-    than the query.
+    `wanted` maps each (run id, metric name) pair to a round number. Only later rounds are read for that pair. `most` is
+    the maximum number of points per curve. Pairs without values are omitted.
     """
     series = {}
     with store.read_connection() as connection:
         for (run, metric), since in wanted.items():
             parameters = {"of": run, "name": metric, "since": since, "most": most}
+            # Read directly from the cursor: creating SQLAlchemy's `Row` objects would take longer than the query.
             rows = connection.execute(_SERIES, parameters).cursor.fetchall()
             if rows:
                 table = np.array(rows, np.float64)  # None becomes NaN
@@ -173,8 +172,8 @@ def choose_headline_metrics(store: Store, runs: Iterable[str]) -> dict[str, str]
 def read_sparklines(store: Store, chosen: Mapping[str, str], points: int) -> dict[str, list[float | None]]:
     """Return a small preview curve (a sparkline) of one metric per run, for the dashboard's list of runs.
 
-    `chosen` maps each run id to its metric. A curve has `points` values, at evenly spaced rounds that include the last
-    round. Each value is the latest one at or before its round, which takes one index lookup.
+    `chosen` maps each run id to the name of its metric. Each curve samples the metric at `points` evenly spaced rounds,
+    up to the run's last round. If the metric has no value in such a round, the most recent earlier value is used.
     """
     curves: dict[str, list[float | None]] = {run: [] for run in chosen}
     place = select(literal(0).label("place")).cte("places", recursive=True)
@@ -182,6 +181,7 @@ def read_sparklines(store: Store, chosen: Mapping[str, str], points: int) -> dic
     target = RUNS.round * place.c.place / max(1, points - 1)
     for metric in sorted(set(chosen.values())):
         at = (METRICS.run == RUNS.run) & (METRICS.metric == metric) & (METRICS.round <= target)
+        # Each point takes one index lookup.
         value = select(METRICS.value).where(at).order_by(METRICS.round.desc()).limit(1).scalar_subquery()
         query = select(RUNS.run, value).select_from(schema.runs.join(place, true()))
         query = query.where(RUNS.run.in_([run for run, name in chosen.items() if name == metric]))

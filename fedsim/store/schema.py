@@ -110,11 +110,12 @@ class StoreError(Exception):
 
 
 def create_or_check_tables(connection: Connection) -> None:
-    """Create the tables in an empty database, or check the version of an existing store. Safe to call concurrently.
+    """Create fedsim's tables in an empty database, or check the schema version of existing tables.
 
-    With SQLite, the caller's transaction already excludes other writers. With PostgreSQL, this function takes a lock.
-    Raises StoreError if the store has a newer version, or if another program's table has the name of a fedsim table.
+    Several processes may call this function at the same time. Raise StoreError if the database has a newer schema, or
+    if it has another program's table with the same name as a fedsim table.
     """
+    # With SQLite, the caller's transaction already excludes other writers. PostgreSQL needs a lock.
     if connection.dialect.name == "postgresql":
         connection.execute(text("SELECT pg_advisory_xact_lock(7306920)"))
     existing = set(inspect(connection).get_table_names())

@@ -39,7 +39,10 @@ class RunFilter:
 
 
 class RunSearchResult(NamedTuple):
-    """A run that matches a search: its id, its folder, the database's folder, and its tags with their notes."""
+    """A run that a search of the results database found.
+
+    It holds the run's id and folder, the database's folder, and the tags and notes that users gave the run.
+    """
 
     run: str
     folder: str = ""
@@ -58,9 +61,10 @@ class RunSearchResult(NamedTuple):
 
 
 def find_runs(store: Store, which: RunFilter) -> list[RunSearchResult]:
-    """Return the runs that match a filter, newest first.
+    """Return the runs in the results database that match a filter, newest first.
 
-    The text search ignores case and covers id, name, strategy, seed, status, folder, group, tags and notes.
+    The filter's search words ignore case. They are looked for in each run's id, name, strategy, seed, status, folder,
+    tags and notes, and in the name of the comparison or sweep that the run belongs to.
     """
     exact = [RUNS[name] == value for name in ("strategy", "status", "seed") if (value := getattr(which, name))]
     query = select(RUNS.run, RUNS.name, RUNS.strategy, RUNS.seed, RUNS.status, RUNS.folder)

@@ -27,10 +27,11 @@ BATCH_S_PER_RUN, MAX_BATCH_S = 0.05, 2.0
 
 
 class DatabaseSink(SpoolingSink):
-    """Writes a run's events to the results database (the store), or to a local buffer file while that is unavailable.
+    """Writes a run's events to the results database, or to a local buffer file while the database is unavailable.
 
-    The constructor raises ScenarioError for an invalid address or a missing database driver. A store that is
-    unreachable, locked, full, read-only, damaged or of a newer version causes one warning and no exception.
+    The constructor raises ScenarioError if the address is invalid or the Python package for the database is missing.
+    Other problems cause one warning and no exception: the database may be unreachable, locked, full, read-only,
+    damaged, or written by a newer fedsim.
     """
 
     def __init__(self, address: str | Path, spool: str | Path, *, busy_s: float = 1.0) -> None:
@@ -79,13 +80,11 @@ class DatabaseSink(SpoolingSink):
 
 
 class _SharedDatabaseConnection:
-    """A connection to the results database that all runs in this process share.
-
-    `starts` holds the `RunStarted` events of the active runs, which are written again if the database is reopened.
-    """
+    """A connection to the results database that all runs in this process share."""
 
     def __init__(self, url: URL, busy_s: float) -> None:
         self.lock = threading.Lock()
+        # The start events of the active runs. They are written again if the database is reopened.
         self.starts: dict[str, RunStarted] = {}
         self._url, self._busy_s = url, busy_s
         self._store: Store | None = None
@@ -122,7 +121,8 @@ def _get_shared_database_connection(url: URL, busy_s: float) -> _SharedDatabaseC
 class LocalBufferFileSink(Sink):
     """Saves a run's metric events in a local file instead of writing them to the results database.
 
-    The events are delivered later, once the run folder has been moved to the database's machine.
+    Use it for a run whose folder will be moved to the machine that has the database. The events are written to the
+    database after that move.
     """
 
     def __init__(self, address: str | Path, spool: str | Path) -> None:
@@ -167,7 +167,8 @@ def write_spool_file_to_its_database(spool: str | Path) -> None:
 def _read_database_inodes(url: URL) -> tuple[int, ...] | None:
     """Return the device and inode numbers of an SQLite database file and of its write-ahead log.
 
-    A change shows that a file was replaced. The result is None if the database is gone, and () for a database server.
+    Compare the results of two calls to detect that a file was replaced. Return None if the database file no longer
+    exists. Return an empty tuple for a database server, which has no local files.
     """
     file = get_sqlite_file(url)
     if file is None:

@@ -30,7 +30,7 @@ JournalMode = Literal["wal", "delete"]
 
 
 def check_database_setup(url: URL) -> None:
-    """Raise ScenarioError if the database driver is missing or the SQLite journal mode is invalid."""
+    """Raise ScenarioError if the Python package for the database is missing or the SQLite journal mode is invalid."""
     if get_sqlite_file(url) is not None:
         _read_requested_journal_mode()
     elif find_spec("psycopg") is None:
@@ -103,10 +103,9 @@ def _set_journal_mode(connection: Any, mode: JournalMode | None) -> None:
     """Set the journal mode of an SQLite database: write-ahead log (WAL) or rollback journal.
 
     The mode is stored in the file. If `mode` is None, a new file gets WAL and an existing file keeps its mode.
-
-    fedsim never switches a file back to WAL automatically. An NFS server sees the file on a local disk, but other
-    machines may use the same file over the network, where WAL is unsafe.
     """
+    # An existing file is never switched back to WAL automatically. An NFS server sees the file on a local disk, but
+    # other machines may use the same file over the network, where WAL is unsafe.
     if mode is None and connection.execute("PRAGMA page_count").fetchone()[0] == 0:
         mode = "wal"  # lets readers work while a run writes
     current = connection.execute("PRAGMA journal_mode").fetchone()[0]

@@ -34,10 +34,14 @@ ASSIGNED_HOST_WAIT_FRACTION = 0.25
 
 @dataclass(frozen=True)
 class PendingMessage:
-    """A message from the ServerApp that is waiting for a worker process to run the ClientApp on it.
+    """A message from a Flower ServerApp that waits in a queue until a worker process runs the ClientApp on it.
 
-    `node` is its destination, and `sequence_number` is its position among the messages for that node. After the time
-    `any_host_after`, any free worker may handle it instead of the node's usual worker.
+    Attributes
+    ----------
+    node : the simulated node to which the message is addressed.
+    sequence_number : the message's position among all messages to that node.
+    any_host_after : the time after which any free worker may handle the message. Until then, the message is reserved
+        for the worker that usually runs this node.
     """
 
     message: Message
@@ -54,7 +58,8 @@ class PendingMessage:
 class ServerAppMessageGrid(FlowerGridWithFixedNodes):
     """A thread-safe message queue between a Flower ServerApp and the worker processes that run the ClientApp.
 
-    The callback `on_idle` is called whenever no work remains, before the last reply is delivered.
+    The queue calls `on_idle` each time the workers have handled all messages. It does so before the ServerApp receives
+    the last reply.
     """
 
     def __init__(

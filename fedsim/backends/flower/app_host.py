@@ -41,10 +41,10 @@ class ClientAppRunner:
         self.app: ClientApp = import_app_component(app, "clientapp")
 
     def handle(self, message: Message, context: Context, key: tuple[int, ...]) -> tuple[Message, Context | None]:
-        """Run the Flower ClientApp on one message. Return its reply and the node's new `Context` (None on failure).
+        """Run the Flower ClientApp on one message. Return its reply and the node's updated Flower `Context`.
 
-        As in Flower, an exception in the app becomes an error reply and leaves the context unchanged. `key` seeds the
-        app's random draws.
+        If the app raises an exception, return an error reply and None, so that the node keeps its old context, as in
+        Flower. The argument `key` determines the seed of the app's random number generators.
         """
         new_context = Context(
             **{**vars(context), "state": copy_message_records(context.state), "run_config": dict(context.run_config)}

@@ -66,9 +66,10 @@ class FlowerAppParticipationTracker:
 
     @contextmanager
     def selecting_round_clients(self, round: int) -> Iterator[None]:
-        """Mark the block in which a Flower strategy selects its clients, and make `round` the current round.
+        """Return a context manager to use while a Flower strategy selects its clients for the round `round`.
 
-        Within the block, repeated requests for the list of nodes mean that the strategy waits for more clients.
+        That round becomes the current round. If the strategy asks for the available nodes repeatedly inside the `with`
+        block, fedsim assumes that it is waiting for more clients.
         """
         with self._lock:
             self._round, self._polls = round, 0
@@ -80,8 +81,8 @@ class FlowerAppParticipationTracker:
     def list_available_nodes(self, *, is_poll: bool) -> Ids:
         """Return the nodes (simulated clients) that are available to a Flower ServerApp in the current round.
 
-        `is_poll` is true if the ServerApp itself has asked for the list. A ServerApp that asks repeatedly is waiting
-        for more nodes to connect. In that case, fedsim draws the availability of the next round.
+        Pass `is_poll=True` when the ServerApp itself asks for this list. If the ServerApp asks repeatedly, it is
+        waiting for more nodes to connect. fedsim then samples the next round's availability, so that the wait can end.
         """
         with self._lock:
             round = self._batches + 1 if self._round is None else self._round
@@ -98,7 +99,7 @@ class FlowerAppParticipationTracker:
             return available
 
     def record_selected_node(self, message: Message, node: int) -> None:
-        """Record that a node was asked to train in the current round. Other types of message are ignored."""
+        """Record that a Flower ServerApp asked a node to train in this round. Other messages to nodes are ignored."""
         if message.metadata.message_type.startswith(MessageType.TRAIN) and self._current is not None:
             with self._lock:
                 self._current.invited.add(node)
@@ -124,8 +125,8 @@ class FlowerAppParticipationTracker:
     def record_metrics(self, kind: str, numbers: Mapping[str, Any] | None, round: int) -> None:
         """Record the metrics that a Flower app reported for one round.
 
-        `kind` gives their source: `client` for training, `evaluate` for evaluation on the clients, or `server` for
-        evaluation on the server.
+        `kind` is `client` for training metrics, `evaluate` for evaluation on the clients, or `server` for evaluation on
+        the server.
         """
         scalars = {name: float(value) for name, value in (numbers or {}).items() if not isinstance(value, list)}
         with self._lock:

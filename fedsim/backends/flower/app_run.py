@@ -232,7 +232,7 @@ class _ServerAppThread:
 
 @contextmanager
 def _running_server_app(app: FlowerApp, grid: ServerAppMessageGrid, seed: int) -> Iterator[_ServerAppThread]:
-    """Run the ServerApp during the block, and raise its exception, if any, afterward."""
+    """Run a Flower ServerApp during a `with` block. If the ServerApp failed, raise its exception after the block."""
     server = _ServerAppThread(app, grid)
     with (
         temporarily_seed_random_generators(seed, 0, 0),

@@ -169,9 +169,9 @@ class _ClientAppTrainer:
     def _parse_training_reply(
         self, content: RecordDict, names: Sequence[str], start: Parameters, state: bytes
     ) -> CustomTrainingResult:
-        """Validate the ClientApp's reply, and convert it to the client's training result.
+        """Validate a Flower ClientApp's reply, and convert it to the client's training result.
 
-        `names` are the keys of the arrays that the app received.
+        `names` lists the names of the model arrays that were sent to the ClientApp.
         """
         array_records = list(content.array_records.values())
         metric_records = list(content.metric_records.values())

@@ -45,8 +45,9 @@ class FlowerGrid(NodeGrid):
     Parameters
     ----------
     flower_grid : the grid of Flower's simulation or deployment.
-    stateful : whether nodes hold their clients' stored updates, so that a lost node's task cannot simply be retried.
-    check_alive : raises an error if the process that runs the nodes has ended.
+    stateful : whether nodes keep their clients' stored updates. If so, losing a node loses those updates, and the
+        node's task cannot simply be sent again.
+    check_alive : a callback that raises an error if the process that runs the nodes has ended.
     inputs : the server's input files. Nodes that load their own data must have identical files.
     """
 
@@ -135,7 +136,7 @@ class FlowerGrid(NodeGrid):
             self._flower_ids.setdefault(part, flower_id)  # if two claim the same partition, the first keeps it
 
     def _check_input_files_match(self, part: int, files: Sequence[Sequence[Any]]) -> None:
-        """Reject a SuperNode whose input files differ from the server's."""
+        """Raise an error if a Flower SuperNode has read other input files, such as data files, than the server."""
         node_inputs = [HashedInputFile(tuple(key), role, path, sha256) for key, role, path, sha256 in files]
         lines = describe_input_changes(self.inputs, node_inputs) if node_inputs else []
         if lines:
@@ -184,9 +185,9 @@ class FlowerGrid(NodeGrid):
         return {key: content for key, (_, content) in contents.items() if key in requested}
 
     def _wait_for_replies(self) -> dict[str, tuple[int, RecordDict]]:
-        """Wait for the replies to all pending requests to Flower's SuperNodes.
+        """Wait for the replies to all messages that were sent to Flower's SuperNodes and are still unanswered.
 
-        Return {request id: (node, reply content)}, in ascending node order.
+        Return {message id: (node, reply content)}, in ascending node order.
         """
         replies: dict[str, tuple[int, RecordDict]] = {}
         began = last_check = last_notice = time.monotonic()

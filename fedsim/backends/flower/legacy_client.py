@@ -31,11 +31,11 @@ def message_to_fit_arguments(content: RecordDict) -> RecordDict:
 def fit_result_to_reply(content: RecordDict, names: Sequence[str], examples: str, where: str) -> RecordDict:
     """Convert the result of `fit` in Flower's older client API to a reply in Flower's message API.
 
-    In the reply, the model arrays are stored under the keys in `names`. The number of training examples is stored under
-    the key given as `examples`.
+    `names` gives the reply's key for each model array. `examples` is the reply's key for the number of training
+    examples.
 
-    Raise PluginError if the client reported a failure or returned the wrong number of arrays. `where` is the prefix of
-    the error message, and names the Flower app.
+    Raise PluginError if the client reported a failure or returned the wrong number of arrays. The error message starts
+    with `where`, a text that identifies the Flower app.
     """
     result = recorddict_to_fitres(content, keep_input=False)
     if result.status.code is not Code.OK:

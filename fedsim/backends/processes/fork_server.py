@@ -85,16 +85,19 @@ class ForkServer:
         return self._process.poll() is None
 
     def fork(self, target: str = HOST_MAIN_FUNCTION) -> tuple[int, Connection, int]:
-        """Start a worker that calls `target(connection, heartbeat)`, where `target` is `module:function`.
+        """Start a new worker process by forking the fork server, a helper process that has already done its imports.
+
+        `target` names the worker's main function as `module:function`. That function receives two arguments: a
+        connection to the main process, and a socket for sending heartbeats.
 
         Returns
         -------
-        The worker's pid, the connection to it, and the file descriptor of a second, non-blocking socket. That socket
-        carries heartbeats, and each side reads end-of-file from it when the other has exited.
+        The worker's pid, the connection to the worker, and the file descriptor of the heartbeat socket. This socket is
+        non-blocking. When one of the two processes exits, the other reads end-of-file from the socket.
 
         Raises
         ------
-        ClusterLostError : the server has ended.
+        ClusterLostError : the fork server has ended.
         """
         driver_end, child_end = socket.socketpair()
         heartbeat, worker_heartbeat = socket.socketpair()

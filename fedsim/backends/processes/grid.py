@@ -22,13 +22,13 @@ from fedsim.backends.worker_pool_grid import WorkerPoolGrid, WorkerRoundJob
 
 
 class ProcessGrid(WorkerPoolGrid):
-    """Trains clients in worker processes on this machine, and replaces workers that die or freeze.
+    """A backend that trains clients in worker processes on this machine, and replaces workers that die or freeze.
 
-    Tasks and replies are pickled directly, so a worker imports Flower only if the run uses a built-in Flower strategy.
-    The optional function `cost` estimates the training cost of each client. If `cost` is given, clients may be moved
-    from a busy worker to an idle worker.
+    To balance the load, pass `cost`, a function that estimates the training cost of each client. Clients may then be
+    moved from a busy worker to an idle worker.
     """
 
+    # Tasks and replies are pickled directly, so a worker imports Flower only for a built-in Flower strategy.
     kind = "processes"
     has_local_nodes: ClassVar[bool] = True
     worker_type: ClassVar[type[Worker]] = Worker
@@ -74,15 +74,15 @@ class ProcessGrid(WorkerPoolGrid):
     def build_host_jobs(
         self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]
     ) -> Iterable[WorkerRoundJob]:
-        """Group a round's training tasks or Flower messages into one job per worker process, sorted by node."""
+        """Group a round's training tasks or Flower messages into one bundle per worker process, sorted by node."""
         for host, (round, contents) in shares.items():
             keys = sorted(contents, key=lambda key: contents[key][0])
             yield WorkerRoundJob(host, round, keys, [contents[key] for key in keys])
 
     def send_jobs(self, jobs: Sequence[WorkerRoundJob]) -> None:
-        """Send all jobs of a round to their worker processes, without waiting for the results.
+        """Send each worker process its training work for a round, without waiting for the results.
 
-        The jobs are serialized together, so that the model is written to shared memory only once.
+        The work for all workers is serialized together, so that the model is written to shared memory only once.
         """
         for job, packed in zip(
             jobs, self.hosts.packer.write([self._build_worker_call_arguments(job) for job in jobs]), strict=True
@@ -108,9 +108,9 @@ class ProcessGrid(WorkerPoolGrid):
 
 
 def _decode_if_training_task(request: Any) -> Any:
-    """Decode a request to a worker into a `Task` if it is a training task encoded as Flower records.
+    """Decode a message to a worker process if it holds a fedsim training task, and return that task.
 
-    Other requests, such as the messages of Flower's built-in strategies, are returned unchanged.
+    Other messages, such as those of Flower's built-in strategies, are returned unchanged.
     """
     return (
         flower_records.decode_task(request)

@@ -35,15 +35,13 @@ on a busy machine or a network file system."""
 
 @dataclass
 class WorkerProcessHandle:
-    """The main process's handle on one worker process: its pid, connection, heartbeat socket and received results.
-
-    A received result is kept until the next call to this worker. If another worker dies, the main process waits for all
-    results of the round again, and needs this result a second time.
-    """
+    """The main process's handle on one worker process: its pid, connection, heartbeat socket and received results."""
 
     pid: int
     connection: Connection
     heartbeat_fd: int
+    # A received result is kept until the next call to this worker. If another worker dies, the main process waits for
+    # all results of the round again, and needs this result a second time.
     answers: dict[int, tuple[bool, Any]] = field(default_factory=dict)
     consumed_calls: set[int] = field(default_factory=set)
     has_started: bool = False
@@ -70,7 +68,7 @@ class WorkerProcessHandle:
         return self.heartbeat_timer.record_heartbeat_check(heartbeat=heartbeat)
 
     def close(self) -> None:
-        """Close the connection and kill the process. It is safe to call this twice."""
+        """Close the connection to a worker process and kill that process. It is safe to call this twice."""
         if self.connection.closed:
             return
         self.connection.close()

@@ -84,9 +84,10 @@ class SharedMemoryPacker:
         return [self._build_pickled_value_with_arrays(body, arrays) for body, arrays in pickled]
 
     def pickle_without_shared_memory_write(self, value: Any) -> PickledValueWithArrays:
-        """Pickle a value for another process, and leave the shared memory unchanged.
+        """Pickle a value for another process, without writing to the shared memory.
 
-        An array that the last `write` put into shared memory is sent as a reference. Other arrays are copied.
+        If one of the value's arrays is already in shared memory from the last call of `write`, only its location is
+        sent. Other arrays are copied.
         """
         return self._build_pickled_value_with_arrays(*_pickle_with_buffers(value, pickle.dumps))
 

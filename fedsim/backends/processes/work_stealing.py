@@ -35,7 +35,8 @@ def balance_clients_across_workers(
 ) -> list[AssignedTask]:
     """Move clients from the busiest worker process (host) to the least busy one as long as this shortens the round.
 
-    Return (host, node, task) triples in node order, and within a node in the order of its clients.
+    `tasks` holds the training task of each node (group of clients). Moving a client splits its node's task into pieces.
+    Return one (host, node, task) triple per piece, sorted by node and then by the order of the node's clients.
 
     >>> tasks = {node: Task(1, np.zeros(1), np.array(ids), {}) for node, ids in {0: [0, 2, 4, 6, 8], 1: [1]}.items()}
     >>> pieces = balance_clients_across_workers(tasks, {0: 0, 1: 1}, 2, lambda clients: np.full(len(clients), 100))

@@ -37,7 +37,7 @@ RETAINED_GOSSIP_PHASES = 2
 
 
 class Worker:
-    """Trains clients inside a worker process. The main process calls its public methods remotely, by name."""
+    """Trains clients inside a worker process. The main process calls this object's public methods remotely."""
 
     host_type: ClassVar[Callable[..., Host | GossipHost]] = staticmethod(create_host)
 
@@ -147,6 +147,6 @@ def _send_heartbeats(heartbeat_fd: int) -> None:
 
 
 def _exit_when_parent_process_exits() -> None:
-    """Ask the kernel to kill this process when its parent ends (Linux only)."""
+    """Ask the operating system to kill this process when its parent process ends (Linux only)."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)

@@ -59,13 +59,11 @@ def list_live_machines() -> dict[str, dict[str, Any]]:
 
 
 def list_dead_ray_processes() -> list[str]:
-    """Return the names of Ray's background processes that this process started and that have died.
-
-    This lets fedsim report the failure in time. Some time after the raylet (Ray's local scheduler) dies, Ray kills this
-    process without an error message.
-    """
+    """Return the names of Ray's background processes that this process started and that have died."""
     from ray._private import worker
 
+    # This check lets fedsim report the failure in time. Some time after the raylet (Ray's local scheduler) dies, Ray
+    # kills this process without an error message.
     node = worker._global_node
     names = {"raylet": "raylet", "gcs_server": "control service"}
     ended: set[str] = {kind for kind, _ in node.dead_processes()} if node is not None else set()
@@ -117,18 +115,18 @@ def choose_number_of_hosts(
     notice: Callable[..., None] | None,
     grow: bool = True,
 ) -> int:
-    """Return how many hosts (Ray actors) to start: the number requested, or with "auto" as many as the cluster can run.
+    """Return how many hosts (Ray actors) to start. There is at most one host per node (group of clients).
 
-    There is at most one host for each of the `num_nodes` nodes (groups of clients).
-
-    With "auto", if fewer hosts fit than there are nodes, the resources for one host per node are requested from the
-    autoscaler. The function returns once all of them fit or the autoscaler has stopped adding machines, and withdraws
-    the request. On a cluster without an autoscaler, it returns as soon as one host fits.
+    If `requested` is "auto" and the Ray cluster is too small for one host per node, the function asks Ray's autoscaler
+    for more machines. It waits until all hosts fit or the autoscaler stops adding machines, and then stops asking.
+    On a cluster without an autoscaler, it waits only until one host fits.
 
     Parameters
     ----------
+    requested : the number of hosts, or "auto" for as many as the cluster can run.
+    num_nodes : the number of nodes.
     gpus_per_host, resources : what each host needs in addition to one CPU.
-    classes : the dedicated hosts from `engine.classes`. Their resources are set aside before hosts are counted.
+    classes : the hosts that are dedicated to certain nodes (`engine.classes`). Their resources are set aside first.
     capacity_timeout_s : the longest wait in seconds. After that time, the hosts that fit are used.
     notice : called with a message every few seconds during the wait.
     grow : if false, return as soon as one host fits, also with an autoscaler.

@@ -27,13 +27,17 @@ class _HostActor(HostActor):
     ) -> tuple[list[RecordDict], float, list[Any], list[dict[str, SharedRecordRef]]]:
         """Run the training tasks or Flower messages of one round in this Ray actor.
 
-        The first `num_large` items of `attachments` are large array records, such as the model. The other items are the
-        neighbors' models for gossip. They are separate arguments because Ray resolves only top-level references.
+        `attachments` holds data that was sent separately from the messages. Its first `num_large` items are large
+        arrays, such as the model. In gossip training, the remaining items are the models of neighboring clients.
 
-        Return the replies, the seconds taken, a reference to this actor's models for gossip, and the shared memory
-        locations of the replies' large arrays. The reference is inside a list, so that Ray does not send the models to
-        the main process.
+        Return four values:
+
+        - the replies;
+        - the training time in seconds;
+        - a list with a Ray reference to the models that other actors need for gossip, or an empty list;
+        - for each reply, the locations of its large arrays in shared memory.
         """
+        # The attachments are separate arguments, because Ray resolves only top-level references.
         requests = [transport.unpack_node_message(call, attachments, self.reader) for call in calls]
         are_tasks = all(flower_records.is_training_task(content) for _, content in requests)
         replies, seconds, publications = self.host.handle_all(requests, attachments[num_large:])
@@ -43,6 +47,7 @@ class _HostActor(HostActor):
             if are_tasks and self.shares_memory
             else [{}] * len(replies)
         )
+        # The reference is inside a list, so that Ray does not send the models to the main process.
         return replies, seconds, [ray.put(publications)] if publications else [], shared_refs
 
     def train_single_client(self, call: NodeCall, client: int, *attachments: Any) -> None:
@@ -51,7 +56,10 @@ class _HostActor(HostActor):
 
 
 class RayGrid(WorkerPoolGrid):
-    """Trains clients in Ray actors. Each actor reserves CPUs, GPUs and any custom resources from `engine.classes`."""
+    """A backend that trains clients in Ray actors.
+
+    Each actor reserves CPUs and GPUs from Ray. The scenario key `engine.classes` can make it reserve custom resources.
+    """
 
     kind = "ray"
     actor_type: ClassVar[type[HostActor]] = _HostActor
@@ -86,7 +94,10 @@ class RayGrid(WorkerPoolGrid):
     def build_host_jobs(
         self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, RecordDict]]]]
     ) -> Iterable[WorkerRoundJob]:
-        """Build one job for each Ray actor. Large arrays are sent separately, through shared memory on this machine."""
+        """Group a round's training messages into one bundle for each Ray actor.
+
+        Large arrays, such as the model, are sent separately. Actors on this machine read them from shared memory.
+        """
         large: dict[int, LargeArrayRecord] = {}
         jobs = [transport.build_ray_job(host, round, contents, large) for host, (round, contents) in shares.items()]
         if large and self.hosts.local_hosts:
@@ -99,7 +110,10 @@ class RayGrid(WorkerPoolGrid):
         return self.hosts.call(job.host, "handle_all", job.calls, len(large), *large, *self.published)
 
     def _wait_for_job_result(self, job: WorkerRoundJob) -> Any:
-        """Wait for an actor's result. Raise HostLostError if it needs gossip models from an actor that was lost."""
+        """Wait for a Ray actor to finish its work for a round, and return the result.
+
+        In gossip training, an actor reads client models from other actors. Raise HostLostError if one of those died.
+        """
         try:
             return super()._wait_for_job_result(job)
         except ClusterLostError as failure:
@@ -122,11 +136,11 @@ class RayGrid(WorkerPoolGrid):
         return [large.get_reference(job.host in self.hosts.local_hosts) for large in job.large_records]
 
     def unpack_host_reply(self, job: WorkerRoundJob, answer: Any) -> Any:
-        """Return a Ray actor's result, with the large arrays from its shared memory put back into the replies.
+        """Return a Ray actor's training result, after reading the large arrays that the actor left in shared memory.
 
         Raises
         ------
-        LostError : the host died after it replied, and its shared memory is gone.
+        LostError : the actor died after it replied, and its shared memory is gone.
         """
         replies, seconds, published, shared_refs = answer
         try:

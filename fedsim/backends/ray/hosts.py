@@ -69,9 +69,9 @@ class HostActor:
             self._failure = error
 
     def report_startup(self) -> tuple[str, int, str, int]:
-        """Confirm that this Ray actor has started, or raise the error that stopped it.
+        """Confirm that this Ray actor has started, or raise the error that prevented its start.
 
-        Return the description of its local training method, its process id, its Ray node id and the free RAM.
+        Return a description of how the actor trains clients, its process id, Ray's id of its machine, and the free RAM.
         """
         if self._failure is not None:
             raise self._failure
@@ -82,7 +82,10 @@ class HostActor:
         return gpu.get_gpu_name()
 
     def can_read_shared_memory(self, shared_ref: SharedArrayRef, expected: bytes) -> bool:
-        """Return whether this actor can read the main process's shared memory, by reading known bytes from it."""
+        """Return whether this Ray actor can read the main process's shared memory.
+
+        The actor tries to read test bytes that the main process has written there.
+        """
         try:
             self.shares_memory = has_shared_memory() and self.reader.read(shared_ref).tobytes() == expected
         except (OSError, ValueError):
@@ -244,7 +247,10 @@ class RayActorPool:
         return self.wait(reference, host, doing)
 
     def _build_connection_error(self, error: OSError) -> ClusterLostError:
-        """Return the error for a broken connection to Ray, or raise a more specific one if a Ray process has died."""
+        """Return the exception that reports a broken connection to Ray.
+
+        If the cause is that one of Ray's own processes has died, raise an error that says so instead.
+        """
         until = time.monotonic() + LOSS_DETECTION_S
         while time.monotonic() < until:
             self._cluster.check(thoroughly=True)
@@ -258,7 +264,10 @@ class RayActorPool:
         self._wait_for_host_startup(host)
 
     def close(self) -> None:
-        """Kill all Ray actors of the run. If the local Ray session has died, its cleanup kills them instead."""
+        """Kill all Ray actors of the run.
+
+        If Ray was started on this machine and has died, the actors are killed later, when Ray's session is cleaned up.
+        """
         for actor in [] if ray_cluster.list_dead_ray_processes() else self.actors:
             ray.kill(actor, no_restart=True)
         self.actors = []
@@ -348,16 +357,14 @@ class RayActorPool:
             self._versions.check(node, _find_node_address(node), versions)
 
     def _stop_host(self, host: int) -> None:
-        """Kill a Ray actor.
-
-        Its process is also killed by id, because Ray forgets a frozen process without ending it.
-        """
+        """Kill a Ray actor and its operating system process."""
         ray.kill(self.actors[host], no_restart=True)
         process, node = self._pid_and_node_id.pop(host, (0, ""))
         self.local_hosts.discard(host)
         self.reader.unmap_segment(process)
         if not process:
             return
+        # Kill the process by id too, because Ray forgets a frozen process without ending it.
         if node == ray.get_runtime_context().get_node_id():
             _kill_ray_process(process)
             return

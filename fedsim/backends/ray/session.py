@@ -62,7 +62,10 @@ ray_output = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class RaySession:
-    """A running Ray session. `folder` holds the sockets and logs of a local session; it is None for a cluster."""
+    """A running Ray session, either started on this machine or connected to an existing cluster.
+
+    For a session on this machine, `folder` is the folder with Ray's sockets and logs. Otherwise `folder` is None.
+    """
 
     address: str
     folder: Path | None
@@ -194,13 +197,8 @@ def _configure_ray_environment(environment: dict[str, str]) -> None:
 def start_local_session(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | None = None) -> None:
     """Start a Ray session on this machine by calling `init`, and try once more if that fails.
 
-    The session keeps its files in `folder` and listens on the loopback interface.
-
-    Ray gives up after half a minute, however busy the machine is. This function waits as long as Ray's processes are
-    alive, up to `START_TIMEOUT_S` seconds or until a signal arrives.
-
-    The processes are detached from the terminal, so that Ctrl-C reaches only the driver, which then stops them in
-    order. A raylet that received the signal would kill the driver.
+    The session keeps its files in `folder` and listens on the loopback interface. Each attempt may take up to
+    `START_TIMEOUT_S` seconds. It ends earlier if one of Ray's processes dies or a signal, such as Ctrl-C, arrives.
 
     Raises
     ------
@@ -215,10 +213,13 @@ def start_local_session(folder: Path, init: Callable[[], Any], notice: Callable[
     started: list[subprocess.Popen[bytes]] = []
 
     def start_detached(*args: Any, **kwargs: Any) -> subprocess.Popen[bytes]:
+        # Detach Ray's processes from the terminal, so that Ctrl-C reaches only the driver, which stops them in order.
+        # A raylet (Ray's local scheduler) that received the signal would kill the driver.
         started.append(popen(*args, **kwargs, start_new_session=True))
         return started[-1]
 
     def wait_for_node(*arguments: Any) -> Any:
+        # Ray gives up after half a minute, however busy the machine is. Keep waiting while its processes are alive.
         began = last_notice = time.monotonic()
         while True:
             try:
@@ -262,16 +263,14 @@ def start_local_session(folder: Path, init: Callable[[], Any], notice: Callable[
 
 
 def _start_raylet_without_waiting(start_raylet: Callable[..., None]) -> Callable[..., None]:
-    """Wrap Ray's `Node.start_raylet`, so that Ray can start on a slow machine.
-
-    The raylet (Ray's scheduler on each machine) normally waits for two agent processes to report their ports, and
-    crashes after 15 seconds. Ray has no setting for that limit, so the wrapper provides the ports in advance.
-    """
+    """Wrap the method that starts the raylet (Ray's scheduler on each machine), so that it works on a slow machine."""
     from ray import _raylet
 
     core: Any = _raylet
 
     def start_with_ports(node: Any, *arguments: Any, **options: Any) -> None:
+        # `Node.start_raylet` starts a raylet that waits for two agent processes to report their ports, and crashes
+        # after 15 seconds. Ray has no setting for that limit, so the ports are provided in advance.
         for unused in ("metrics_agent_port", "metrics_export_port", "dashboard_agent_listen_port"):
             core.persist_port(node.get_session_dir_path(), node.node_id, unused, -1)  # as the minimal agent does
         node._ray_params.runtime_env_agent_port = _reserve_port()

@@ -39,9 +39,10 @@ class LargeArrayRecord:
         self._reference: Any = None
 
     def get_reference(self, shares_memory: bool) -> Any:
-        """Return a reference through which a Ray actor can read this record's arrays.
+        """Return a reference through which a Ray actor can read a large set of arrays, such as the model.
 
-        It points to shared memory if the actor can read that memory, and to Ray's object store otherwise.
+        The reference points to the main process's shared memory if the actor can read that memory. Otherwise it points
+        to Ray's object store.
         """
         if shares_memory and self.shared_ref:
             return self.shared_ref
@@ -60,10 +61,10 @@ class RayJob(WorkerRoundJob):
 def build_ray_job(
     host: int, round: int, share: Mapping[str, tuple[int, RecordDict]], large_records: dict[int, LargeArrayRecord]
 ) -> RayJob:
-    """Combine the messages for one Ray actor into a job. Large arrays, such as the model, are sent separately.
+    """Bundle the messages that one Ray actor must handle in a round.
 
-    The large arrays are added to the dict `large_records`, under the Python `id()` of their Flower record. All jobs of
-    a round use the same dict, so that each large array is stored only once.
+    Large arrays, such as the model, are taken out of the messages and added to the dict `large_records`, to be sent
+    separately. Pass the same dict for all actors in a round, so that each large array is stored only once.
     """
     keys = sorted(share, key=lambda key: share[key][0])
     calls: list[tuple[Any, ...]] = []
@@ -76,7 +77,8 @@ def build_ray_job(
             if not _is_large_array_record(record):
                 small_records[name] = record
                 continue
-            if id(record) not in positions:  # a record that several messages share is sent once
+            # Records are keyed by object identity, so a record that several messages share is sent once.
+            if id(record) not in positions:
                 positions[id(record)] = len(large)
                 large.append(large_records.setdefault(id(record), LargeArrayRecord(record)))
             detached[name] = positions[id(record)]

@@ -25,14 +25,14 @@ def read_software_versions() -> dict[str, str]:
 class VersionCheck:
     """Compares the software versions of a cluster's training machines with the driver's and with each other's.
 
-    A driver that does not train may have another build of a package, such as `2.9.0+cpu` beside `2.9.0+cu128`. The
-    machines that train must all have the same build.
+    All machines that train clients must have the same build of each package, such as PyTorch `2.9.0+cu128`. If the
+    driver (the main process) trains no clients, it may have another build of that version, such as `2.9.0+cpu`.
 
     Attributes
     ----------
     driver : the driver's versions.
     first : the address and versions of the first training machine that was checked.
-    passed : Ray's node IDs of the machines that passed.
+    passed : Ray's ids of the machines that have passed the check.
     """
 
     driver: Mapping[str, str] = field(default_factory=read_software_versions)
@@ -66,8 +66,10 @@ def _build_version_mismatch_error(address: str, name: str, version: str, other: 
 def check_versions(needs: Sequence[Mapping[str, float]] = ({"CPU": 1.0},)) -> VersionCheck:
     """Check the software versions of every machine in the Ray cluster that has the resources to train clients.
 
-    `needs` lists the resources of each kind of actor.
-    A machine that leaves the cluster during the check is skipped. The returned object checks machines that join later.
+    Each item of `needs` gives the resources, such as CPUs, that one kind of Ray actor needs. A machine is checked if it
+    can run at least one kind. A machine that leaves the cluster during the check is skipped.
+
+    Return a `VersionCheck`, with which the caller can check machines that join later.
 
     Raises
     ------
@@ -108,11 +110,12 @@ def check_versions(needs: Sequence[Mapping[str, float]] = ({"CPU": 1.0},)) -> Ve
 
 
 def read_installed_versions(packages: Mapping[str, str], own_package: str = "fedsim") -> dict[str, str]:
-    """Return the versions of Python and of `packages` (name: distribution), and a digest of fedsim's source files.
+    """Return the installed versions of Python and of the given packages, and a hash of fedsim's source files.
 
-    A package that is not installed has the version "missing". This function does all its imports itself, because it is
-    sent to machines that may not have fedsim.
+    `packages` maps the name under which a package is reported to the name under which pip installs it. A package that
+    is not installed has the version "missing".
     """
+    # This function does all its imports itself, because it is sent to machines that may not have fedsim.
     import hashlib
     import os
     import platform
@@ -137,7 +140,7 @@ def read_installed_versions(packages: Mapping[str, str], own_package: str = "fed
 
 
 def _copy_function_for_pickling(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a copy of a function that is pickled with its code instead of its import path."""
+    """Return a copy of a function that can be sent to a machine without fedsim, because its pickle holds its code."""
     assert isinstance(function, FunctionType)
     copy = FunctionType(function.__code__, {"__name__": "__main__"}, function.__name__, function.__defaults__)
     copy.__module__ = "__main__"

@@ -15,10 +15,11 @@ from fedsim.metrics.events import Event
 class Sink(ABC):
     """A destination for metrics, which receives the events of a run in order. Subclasses implement `write`.
 
-    All methods except `rescue` are called from the same thread.
+    If a method raises an exception, fedsim logs one warning and stops using the sink. A sink that must not lose events
+    has to catch its errors and buffer the events itself.
 
-    If a method raises, fedsim logs one warning and stops using the sink. A sink that must not lose events has to catch
-    its errors and buffer the events itself.
+    fedsim calls the methods from one thread. The only exception is `rescue`, which another thread calls to save the
+    remaining events if `write` hangs.
     """
 
     interval_s: float = 0.25

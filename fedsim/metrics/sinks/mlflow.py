@@ -209,10 +209,9 @@ class MlflowSink(Sink):
 
 @contextmanager
 def _create_sqlite_database_if_new(uri: str) -> Iterator[None]:
-    """Create MLflow's SQLite database at `uri` if it is new, while holding a lock. Do nothing for other URIs.
+    """Create MLflow's SQLite database at `uri` if it does not exist, and hold a file lock during the `with` block.
 
-    MLflow creates its tables in many transactions, without a lock. A second process, or Ctrl-C, would leave a file that
-    MLflow can never open again. So the tables are created in a temporary file, which is then renamed.
+    Do nothing if `uri` does not name an SQLite database.
     """
     if not uri.startswith(_SQLITE):
         yield
@@ -225,6 +224,8 @@ def _create_sqlite_database_if_new(uri: str) -> Iterator[None]:
     with open(file.with_name(f".{file.name}.lock"), "ab") as lock_handle:
         _wait_for_file_lock(lock_handle.fileno())
         if _is_file_missing_or_empty(file):
+            # MLflow creates its tables in many transactions, without a lock. A second process, or Ctrl-C, would leave a
+            # file that MLflow can never open again. So the tables are created in a temporary file, which is renamed.
             with tempfile.TemporaryDirectory(
                 prefix=f".{file.name}-", dir=file.parent, ignore_cleanup_errors=True
             ) as temporary:

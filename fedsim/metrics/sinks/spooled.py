@@ -26,10 +26,10 @@ class SenderRejectedError(Exception):
 
 
 class SpoolingSink(Sink):
-    """A sink that saves events in a local file (the spool) while their destination is unavailable, and retries later.
+    """A sink that saves a run's events in a local file while the database or service is unavailable, and retries later.
 
-    A failure causes one warning and no exception. `address` is the destination's address. It is written to the spool,
-    so that another process can deliver the events of a killed run to the right destination.
+    A failed delivery causes one warning and no exception. `address` is the address of the database or service. It is
+    saved in the file too, so that another process can deliver the events if the run is killed.
     """
 
     def __init__(self, spool: str | Path, address: str) -> None:
@@ -125,8 +125,8 @@ class SpoolingSink(Sink):
     ) -> None:
         """Send the undelivered events that other runs left in their buffer files for the same database or service.
 
-        Two folders are searched for other runs, up to two levels deep: the parent of this run's folder, and the
-        optional folder `receiver`.
+        The method looks for other runs' folders in the parent of this run's folder, up to two levels deep. `receiver`
+        is an optional second folder to search in the same way.
         """
         own = self._spool.path.absolute()
         folders = {own.parent.parent, receiver or own.parent.parent}

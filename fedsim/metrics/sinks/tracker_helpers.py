@@ -31,7 +31,10 @@ def check_tracker_before_training(check: Callable[[], object], run_folder: Path)
 
 
 def check_tracker_reachable(url: str, remedy: str) -> None:
-    """Raise ScenarioError if no HTTP server answers at `url`. The trackers' own clients would retry for minutes."""
+    """Raise ScenarioError if the server of an experiment tracker, such as MLflow, does not answer at `url`.
+
+    This check fails quickly, whereas the tracker's own library would retry for minutes.
+    """
     import requests  # both trackers use it, so the same proxy settings apply
 
     try:
@@ -44,7 +47,7 @@ def check_tracker_reachable(url: str, remedy: str) -> None:
 
 
 def hide_passwords(text: str) -> str:
-    """Replace the passwords of all URLs in a text. A scenario can hold one in `metrics.store`, for example.
+    """Replace the passwords of all URLs in a text. A database URL in a scenario may contain one.
 
     >>> hide_passwords("postgresql://me:secret@db/lab"), hide_passwords("postgresql://db/lab?password=secret&a=1")
     ('postgresql://me:***@db/lab', 'postgresql://db/lab?password=***&a=1')
