@@ -19,7 +19,7 @@ if __name__ == "strategies":  # Imported from a checkout by its name in release 
 
 @cache
 def get_catalog() -> dict[str, type[Any]]:
-    """Return the built-in strategies by their name in `strategy: {name: ...}`."""
+    """Return a dict that maps the name of each built-in strategy, such as `fedavg`, to its class."""
     classes = discover_config_classes(__name__, __path__, "name")
     for package in (shorthands, clusters):
         classes |= discover_config_classes(package.__name__, package.__path__, "name")

@@ -72,8 +72,9 @@ class CA2FL(Rule[CA2FLState]):
     def ask(self, state: CA2FLState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the sum of the differences between each client's new update and its cached update.
 
-        The sum is requested twice. The exact sum gives the model update. The second sum rounds each update to its
-        storage precision, and is used to maintain the server's mean of the cached updates.
+        CA2FL needs two versions of this sum. The exact version gives the model update. The other version first rounds
+        each new update to the precision of the cache. The server uses that version to keep its mean of the cached
+        updates accurate.
         """
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}

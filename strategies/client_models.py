@@ -22,9 +22,9 @@ class ClientModelState:
 
     Attributes
     ----------
-    rounds : the round in which each client last participated, at first 0.
-    ahead : the model that the server sends to participants, minus the global model that fedsim evaluates. It is None if
-        the two models are equal.
+    rounds : the round in which each client last participated, or 0 if it never has.
+    ahead : a strategy may send the participants a different model than the global model that fedsim evaluates. This
+        vector is the sent model minus the global model, or None if the two are equal.
     """
 
     population: Population

@@ -73,18 +73,18 @@ class FedAWE(RuleWithPerClientModels):
         )
 
     def build_instructions(self, state: ClientModelState, cohort: Cohort) -> ClientInstructions:
-        """Send the clients the offset from the global model to the model that they should continue training from.
+        """Send the data that FedAWE's clients need to continue from the average model of the previous participants.
 
-        FedAWE's clients continue from the average model of the previous participants. Usually this is the global model,
-        and no offset is sent. With `output: mean`, the global model is the mean of all clients' models instead.
+        By default this average is the global model, so no extra data is sent. With the option `output: mean`, the
+        global model is the mean over all clients instead. The server then also sends the difference between the two
+        models.
         """
         return NO_INSTRUCTIONS if state.ahead is None else ClientInstructions({OWN_MODEL_OFFSET: state.ahead})
 
     def get_server_lr(self, round: int) -> float:
-        """Return 1, so that the server does not apply its learning rate a second time.
-
-        FedAWE's `step` already applies `server_lr`, because it must scale the clients' updates but not their models.
-        """
+        """Return 1, because FedAWE applies the server learning rate itself when it computes the model update."""
+        # `step` must scale the clients' updates by `server_lr`, but not their models. The server must not apply the
+        # rate a second time.
         return 1.0
 
     def ask(self, state: ClientModelState, cohort: Cohort) -> dict[str, LinearSum]:

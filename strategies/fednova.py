@@ -103,7 +103,8 @@ def _compute_relative_normalizers(population: Population, cohort: Cohort) -> tup
 def _compute_normalizer_per_step_count(work: LocalTrainingConfig, round: int, max_steps: int) -> tuple[Vector, Vector]:
     """Return FedNova's normalizer and effective number of steps after 0, 1, ..., `max_steps` steps of SGD.
 
-    The normalizer is the divisor of a client's update: the distance that its steps cover under a constant gradient.
+    FedNova divides each client's update by a normalizer. The normalizer is the distance that the client's steps would
+    move a parameter if the gradient were constant.
     """
     rates = [work.get_lr(round, step) for step in range(1, max_steps + 1)]
     unit = max(rates, default=0.0)  # distances are in units of the largest learning rate

@@ -79,13 +79,16 @@ INITIAL_BETA, AVERAGING_RATE = 0.5, 0.2
 
 @dataclass(frozen=True)
 class AutoBetaState:
-    """FedStale's running estimate of the beta that minimizes the update's variance (`beta: auto`).
+    """FedStale's running estimate of the best beta, its weight for stale updates (option `beta: auto`).
+
+    The best beta is the one that minimizes the variance of the model update.
 
     Attributes
     ----------
-    product, square : moving averages of the weighted sums of <new update, stored update> and of ||stored update||^2.
-    beta : their ratio, clipped.
-    exact : whether clients take part independently with known probabilities, as the formula assumes.
+    product : a moving average of the inner product <new update, stored update>, as a weighted sum over the clients.
+    square : the same moving average for the squared norm of the stored update.
+    beta : the estimate, product / square, clipped to the allowed range.
+    exact : whether clients take part independently with known probabilities, as this estimate assumes.
     """
 
     product: float
@@ -94,14 +97,15 @@ class AutoBetaState:
     exact: bool
 
     def update_beta_estimate(self, product: float, square: float, largest: float) -> AutoBetaState:
-        """Update FedStale's estimate of the best weight beta for stale updates with the statistics of one round.
+        """Update FedStale's estimate of beta, its weight for stale updates, with the statistics of one round.
 
-        beta is the moving average of `product`, the weighted sum of <new update, stored update>, divided by that of
-        `square`, the weighted sum of
+        The estimate is the moving average of `product` divided by the moving average of `square`.
 
-        stored update
-
-        ^2. It is clipped to [0, `largest`].
+        Parameters
+        ----------
+        product : the weighted sum over the participants of the inner product <new update, stored update>.
+        square : the weighted sum of the squared norms of their stored updates.
+        largest : the upper limit of beta. The lower limit is 0.
         """
         product = (1 - AVERAGING_RATE) * self.product + AVERAGING_RATE * product
         square = (1 - AVERAGING_RATE) * self.square + AVERAGING_RATE * square
@@ -162,10 +166,10 @@ class FedStale(Rule[FedStaleState]):
             yield "beta_max", f"only applies to `beta: auto` and `per_client`, but beta is {self.beta:g}; remove it"
 
     def get_option_needing_independence(self) -> str | None:
-        """Return "beta" if this option is estimated by a formula that assumes that clients participate independently.
+        """Return "beta" if FedStale's estimate of this option assumes that clients participate independently.
 
-        beta is FedStale's weight for stale updates. Return None if beta is not estimated in this way, or if the
-        scenario lists the participation probabilities.
+        beta is the weight of stale updates. Return None if beta is not estimated under this assumption, or if the
+        scenario gives FedStale an explicit list of participation probabilities.
         """
         return "beta" if self.beta == "auto" and not isinstance(self.probabilities, tuple) else None
 
@@ -254,7 +258,11 @@ class FedStale(Rule[FedStaleState]):
         return FedStaleState(state.mean + sums["innovation"], after, auto), update
 
     def get_stored_update_mean(self, state: FedStaleState) -> Vector | None:
-        """Return the weighted mean of all stored updates, or None with `beta: per_client`, which keeps no mean."""
+        """Return the weighted mean of all clients' stored updates.
+
+        Return None if each client has its own weight for stale updates (`beta: per_client`), because FedStale then does
+        not track this mean.
+        """
         return state.mean if state.betas is None else None
 
     def build_diagnostics(self, state: FedStaleState, cohort: Cohort) -> Diagnostics:

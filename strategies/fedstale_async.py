@@ -49,12 +49,13 @@ class ArrivalHistory:
 
     Attributes
     ----------
-    buffers : the number of server steps whose buffer held an update of the client.
+    buffers : the number of server steps in which an update of the client was aggregated.
     last_step : the last of these steps; 0 if there is none.
     interval : the mean number of server steps between two arrivals. Long intervals are capped.
-    version : the model version from which the client's stored update was trained.
-    weight_sum, weight_count : a stored update gets a weight that depends on its age. These are the sum and the number
-        of the weights that the client's stored update has received so far.
+    version : the version of the global model from which the client's stored update was trained.
+    weight_sum : the sum of the weights that the client's stored update has received so far. The weight changes as the
+        update gets older.
+    weight_count : the number of weights in this sum.
     """
 
     buffers: Ids
@@ -95,9 +96,9 @@ class FedStaleAsync(Rule[ArrivalHistory]):
     """The longest interval between arrivals, in server steps, that `probabilities: estimated` counts."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject the option `relative_threshold` if no staleness weighting function has a threshold.
+        """Reject the option `relative_threshold` if there is no staleness threshold to which it could apply.
 
-        Only the `hinge` function has one. It discounts an update only if the staleness exceeds the threshold.
+        Only the staleness weighting function `hinge` has a threshold, above which it discounts an update.
         """
         if self.relative_threshold and not any(
             type(weight) is Hinge for weight in (self.staleness, self.memory_staleness)

@@ -107,7 +107,7 @@ class FedSteer(Rule[FedSteerState]):
                 yield key, "only applies if FedSteer selects its core clients automatically; remove this key or `core`"
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Reject a client id in the `core` option that does not exist in this run."""
+        """Reject an id in FedSteer's list of "core" clients if the run has no client with that id."""
         if isinstance(self.core, tuple) and max(self.core, default=0) >= world.num_clients:
             yield "core", f"lists client {max(self.core)}, but the clients are 0 to {world.num_clients - 1}"
 
@@ -157,7 +157,10 @@ class FedSteer(Rule[FedSteerState]):
         return self._select_core_clients(state, cohort, deltas) if state.selecting else state, update
 
     def build_diagnostics(self, state: FedSteerState, cohort: Cohort) -> Diagnostics:
-        """Report which clients form FedSteer's basis, and the inverse participation probabilities if estimated."""
+        """Report FedSteer's "core" clients, whose updates it uses to estimate those of all other clients.
+
+        The inverse participation probabilities are reported too, if they are estimated.
+        """
         base, members = state.inverse.build_diagnostics(cohort), np.isin(np.arange(len(state.coefficients)), state.core)
         return replace(base, vectors={**base.vectors, "core": members.astype(np.int64)})
 

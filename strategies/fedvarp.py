@@ -89,8 +89,9 @@ class FedVARP(Rule[FedStaleState]):
     def ask(self, state: FedStaleState, cohort: Cohort) -> Mapping[str, SumRequest]:
         """Request the sum of the differences between each participant's new update and its stored update.
 
-        The sum is requested twice. The exact sum gives the model update. The second sum rounds each update to its
-        storage precision, and is used to maintain the server's mean of the stored updates.
+        FedVARP needs two versions of this sum. The exact version gives the model update. The other version first rounds
+        each new update to the precision in which the client stores it. The server uses that version to keep its mean of
+        the stored updates accurate.
         """
         if self._equivalent_fedstale is not None:
             return self._equivalent_fedstale.ask(state, cohort)

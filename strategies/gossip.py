@@ -132,7 +132,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
 
     @property
     def preset_values(self) -> Mapping[str, Any]:
-        """The option values of the selected `preset`, a paper's gossip settings. They fill in the unset options."""
+        """The gossip settings of the paper that the option `preset` selects, used as defaults for the other options."""
         return PRESETS.get(self.preset or "", {})
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
@@ -216,7 +216,10 @@ class Gossip(TracksExplicitKeys, PeerRule):
         return replace(state, pending=after), exchange
 
     def _find_dropped_edges(self, graph: Graph, seed: int, round: int) -> npt.NDArray[np.bool_]:
-        """Return a mask of the graph's directed edges that fail in this round because of `edge_drop_fraction`."""
+        """Return a mask of the communication graph's directed edges that fail in this round of gossip.
+
+        The option `edge_drop_fraction` sets the share of edges that fail.
+        """
         if self.edge_drop_fraction == 0:
             return np.zeros(len(graph.senders), bool)
         # Both arcs of an edge get the same random number.

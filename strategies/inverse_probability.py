@@ -27,7 +27,10 @@ class InverseProbabilities:
     estimator: IntervalEstimatorState | None = None
 
     def get_inverse_probabilities(self) -> Vector:
-        """Return each client's inverse participation probability. An estimate includes only earlier rounds."""
+        """Return each client's inverse participation probability, 1 / p_i.
+
+        If the probabilities are estimated, the estimate uses only the rounds before the current one.
+        """
         if self.estimator is not None:
             return self.estimator.weight
         if self.population.probabilities is None:
@@ -67,7 +70,7 @@ class InverseProbabilities:
 
 
 def create_inverse_probabilities(probabilities: Probabilities, population: Population) -> InverseProbabilities:
-    """Create the source of each client's weight 1 / p_i, where p_i is its participation probability.
+    """Create the object that provides each client's weight 1 / p_i, where p_i is its participation probability.
 
     The strategy's option `probabilities` decides whether the p_i are known, listed in the scenario, or estimated.
     """
@@ -85,6 +88,6 @@ def create_inverse_probabilities(probabilities: Probabilities, population: Popul
 
 
 def check_uniform_weights(weights: str, name: str) -> Iterator[tuple[str, str]]:
-    """Yield an error if the client weights are not uniform, for the strategy `name` that requires this."""
+    """Yield an error if the client weights are not uniform. `name` is the strategy that requires uniform weights."""
     if weights != "uniform":
         yield "weights", f"must be 'uniform', because {name} gives all clients the same weight; got '{weights}'"

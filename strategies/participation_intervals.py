@@ -47,9 +47,10 @@ def create_interval_estimator(num_clients: int) -> IntervalEstimatorState:
 def update_interval_estimator(
     intervals: IntervalEstimatorState, clients: Ids, cutoff: int | None
 ) -> IntervalEstimatorState:
-    """Update each client's mean participation interval after a round in which `clients` took part.
+    """Update each client's mean number of rounds between participations, given one round's participants.
 
-    An interval that reaches the length `cutoff` is closed as if the client had taken part.
+    If a client has been absent for `cutoff` rounds, the gap is recorded as if the client had taken part. This limits
+    the length of a gap, as in FedAU.
 
     >>> state = create_interval_estimator(1)
     >>> for took_part in (0, 1, 0, 0):

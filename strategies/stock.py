@@ -79,7 +79,10 @@ class StockFlowerStrategy(Strategy):
         return flower and f"use Flower's implementation: {{name: stock, flower: {flower}}}"
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that Flower rejects, and for `weights`, which Flower's strategies ignore."""
+        """Yield (option name, error message) for each option that a built-in Flower strategy does not accept.
+
+        fedsim's option `weights` is rejected too, because Flower's strategies weight the clients themselves.
+        """
         if not re.fullmatch(r"[A-Z]\w*", self.flower):
             yield "flower", f"must be the name of a class in flwr.serverapp.strategy, got '{self.flower}'"
         else:

@@ -29,11 +29,11 @@ class LocalTrainingCheckSetup:
 
     Attributes
     ----------
-    create_trainer : returns a fresh training function, as if a new worker process had started. The training function
-        takes the client ids, the round number and the clients' serialized states.
-    size : the number of parameters.
-    reserialize : deserializes a client's state and serializes it again.
-    clients : the clients to train.
+    create_trainer : a function that creates a new training function, as if a new worker process had started. The
+        training function takes the client ids, the round number and the clients' serialized states.
+    size : the number of model parameters.
+    reserialize : a function that deserializes a client's state and serializes it again.
+    clients : the ids of the clients to train.
     """
 
     create_trainer: Callable[[], TrainingFunction]

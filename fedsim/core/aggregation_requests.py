@@ -56,12 +56,13 @@ class ClientBatchVectors:
 
     Attributes
     ----------
-    positions : the index (C,) of each client in a request's array of weights. There is one index array for each set of
-        clients that a sum can cover, such as the participants or all clients.
-    vectors : the vectors (C, d) that the clients produced in this round, by name.
-    memories : the vectors that clients stored in earlier rounds, by name. Each entry is a pair: the batch positions
-        (k,) of the k clients that have stored this vector, and their vectors (k, d).
-    get_rounded : returns the vectors of a name, rounded to the precision in which they will be stored.
+    positions : where to find each client's weight (C,) in a sum's array of weights. A sum covers a set of clients, such
+        as the participants or all clients. This dict has one index array for each such set.
+    vectors : a dict of the vectors (C, d) that the clients produced in this round, such as their updates.
+    memories : a dict of the vectors that clients stored in earlier rounds. Only k of the C clients may have stored a
+        vector, so each value is a pair: their positions (k,) in the batch, and their vectors (k, d).
+    get_rounded : a function that takes a key of `vectors`, and returns those vectors rounded to their storage
+        precision.
     clients : the clients' ids (C,).
     """
 
@@ -83,23 +84,26 @@ class _AggregationRequest:
     def get_result_length(self, size: int, buffers: int = 0) -> int:
         """Return the length of the vector that a strategy requested from the clients, such as the sum of updates.
 
-        `size` is the model's number of parameters, and `buffers` its number of buffer entries.
+        The argument `size` is the model's number of parameters. `buffers` is the number of entries in its PyTorch
+        buffers, such as batch norm statistics.
         """
         return buffers if self.of == BUFFERS else size
 
     def rescale_stored_updates(self, factors: Vector, clients: _Ids) -> Self:
-        """Return a copy of this sum request in which each client's stored update is scaled by `factors` (N,).
+        """Return a copy of this sum request that rescales the clients' stored updates to the current learning rate.
 
-        The factors adapt updates from earlier rounds to the current learning rate. `clients` holds the ids of the
-        round's participants. A request that reads no stored update is returned as it is.
+        `factors` (N,) holds one scale factor per client, and `clients` holds the ids of the round's participants. If
+        the sum uses no stored updates, the request is returned unchanged.
         """
         return self
 
     def get_uniform_client_weight(self, *, coarse: bool) -> float | None:
-        """If this request sums the participants' updates with equal nonzero weights, return that weight, and else None.
+        """Return the common weight if this request sums the participants' updates with equal, nonzero weights.
 
-        The server divides by this weight to get the unweighted sum without a second request. `coarse` is True if
-        clients store updates in a low precision, such as float16. A sum of such rounded updates gives None.
+        Otherwise return None. The server divides such a sum by the weight to get the unweighted sum of the updates.
+
+        Pass `coarse=True` if clients store their updates in a low precision, such as float16. A sum of these rounded
+        updates is not exact, so the method returns None for it.
         """
         return None
 
@@ -118,7 +122,8 @@ class _AggregationRequest:
 class _PerClientResultRequest(_AggregationRequest):
     """Base class of a strategy's requests for one result per client, such as its update, instead of a sum.
 
-    The result is an array with one row per client. In a worker's reply, each row starts with its client's id.
+    The result is an array with one row per client. Workers put the client's id in the first column of each row, so that
+    the server can sort the rows.
     """
 
     def build_node_reply(self, total: Total, size: int, buffers: int = 0) -> Vector:
@@ -172,7 +177,7 @@ class LinearSum(_AggregationRequest):
 
     @property
     def reads_stored_updates(self) -> bool:
-        """Whether the sum uses the updates that clients stored in earlier rounds."""
+        """Whether this weighted sum includes the updates that clients stored in earlier rounds."""
         return self.stale is not None and self.of == DELTA
 
     @property
@@ -185,10 +190,8 @@ class LinearSum(_AggregationRequest):
 
     @property
     def uploaded_vector_name(self) -> str | None:
-        """The name of the vector that clients upload for this weighted sum, such as `delta` for their update.
-
-        It is None if the vector needs no separate upload.
-        """
+        """The name of the vector that clients upload for this weighted sum, such as `delta` for their update."""
+        # A vector with the "unsent" prefix needs no separate upload, so the result is None.
         return None if self.of.startswith(UNSENT_PREFIX) else self.of
 
     @property
@@ -221,10 +224,10 @@ class LinearSum(_AggregationRequest):
         return replace(self, stale=self.stale * (factors[clients] if self.over == "cohort" else factors))
 
     def requests_same_result_as(self, other: SumRequest, *, coarse: bool) -> bool:
-        """Return whether `other` requests the same weighted sum of client updates, so it is computed only once.
+        """Return whether this request and `other` describe the same weighted sum of client updates.
 
-        `coarse` is True if clients store updates in a low precision, such as float16. A sum of the rounded updates then
-        differs from a sum of the exact updates.
+        fedsim computes equal sums only once. Pass `coarse=True` if clients store their updates in a low precision, such
+        as float16. A sum of the rounded updates then counts as different from a sum of the exact updates.
         """
         if not isinstance(other, LinearSum) or (self.of, self.over) != (other.of, other.over):
             return False
@@ -266,7 +269,12 @@ class LinearSum(_AggregationRequest):
     ) -> Vector | None:
         """Add the weighted stored vectors, such as last updates, of this round's absent clients to a running sum.
 
-        `rows` holds one stored vector per absent client. `places` holds each client's index in this sum's weights.
+        Parameters
+        ----------
+        total : the sum so far. None counts as zero.
+        clients : the ids of the absent clients.
+        places : the index of each absent client in this sum's array of weights.
+        rows : one stored vector per absent client.
         """
         return total if self.stale is None else add_weighted_rows(total, self.stale[places], rows)
 
@@ -304,7 +312,7 @@ class _InnerProductRequest(_AggregationRequest):
 
     @property
     def reads_stored_updates(self) -> bool:
-        """Whether the inner products use the updates that clients stored in earlier rounds."""
+        """Whether the requested inner products involve the updates that clients stored in earlier rounds."""
         return "h" in (self.one, self.other)
 
     @property
@@ -317,7 +325,7 @@ class _InnerProductRequest(_AggregationRequest):
 
     @property
     def coefficients(self) -> tuple[Vector, ...]:
-        """The weight of each client's inner product, such as its squared update norm, as a tuple with one array."""
+        """A tuple with one array, which holds each client's weight in a request for inner products of updates."""
         return (self.weights,)
 
     def get_result_length(self, size: int, buffers: int = 0) -> int:
@@ -349,9 +357,8 @@ class _InnerProductRequest(_AggregationRequest):
     def _compute_batch_inner_products(self, batch: ClientBatchVectors) -> tuple[_Ids, Vector]:
         """Compute an inner product of updates, such as <new update, stored update>, for each client in a batch.
 
-        The result is (positions in the batch, products).
-
-        If the product uses the stored update, clients that have none are left out.
+        Return two arrays: the clients' positions in the batch, and their inner products. A client is left out if the
+        product needs its stored update and it has not stored one yet.
         """
         deltas = stored = batch.vectors[DELTA]
         positions = np.arange(len(deltas))
@@ -389,16 +396,16 @@ class Dot(_InnerProductRequest):
 
     @property
     def serialized_fields(self) -> list[Any]:
-        """The two operands of this inner-product request, as JSON values to send to a worker.
+        """The names of the two vectors in this inner-product request, as JSON values to send to a worker.
 
-        Each is `delta` for a client's new update, or `h` for its stored update.
+        Each name is either `delta` for a client's new update, or `h` for its stored update.
         """
         return [self.one, self.other]
 
     def add_client_batch(self, total: Vector | None, terms: ClientBatchVectors) -> Vector | None:
-        """Add each client's weighted inner product, such as its squared update norm, to the running sum `total`.
+        """Add the weighted inner products of a batch of clients, such as their squared update norms, to a running sum.
 
-        `terms` holds the vectors of one batch of clients. The new sum is returned.
+        The argument `total` is the sum so far, and `terms` holds the clients' vectors. Return the new sum.
         """
         positions, products = self._compute_batch_inner_products(terms)
         weights = self.weights[terms.positions["cohort"][positions]]
@@ -450,19 +457,17 @@ class ClientRows(_PerClientResultRequest):
 
     @property
     def coefficients(self) -> tuple[Vector, ...]:
-        """The mask of the participants whose individual updates the server requests, wrapped in a tuple.
+        """A tuple with one mask, which marks the participants whose individual updates the server requests.
 
-        The mask is a float64 array of ones and zeros. The tuple is empty if the server requests all participants'
-        updates.
+        The tuple is empty if the server requests the updates of all participants.
         """
+        # The mask is a float64 array of ones and zeros, like the weights of the other kinds of requests.
         return () if self.selected is None else (np.asarray(self.selected, np.float64),)
 
     @property
     def serialized_fields(self) -> list[Any]:
-        """The options of this request for individual client updates, as JSON values to send to a worker.
-
-        The mask of the selected clients is sent separately.
-        """
+        """The options of this request for individual client updates, as JSON values to send to a worker."""
+        # The mask of the selected clients is not included. It is sent separately, as `coefficients`.
         return ["rows", self.selected is not None, self.of]
 
     def to_float64(self) -> ClientRows:
@@ -480,9 +485,9 @@ class ClientRows(_PerClientResultRequest):
         return all(map(np.array_equal, self.coefficients, other.coefficients))
 
     def add_client_batch(self, total: Total, terms: ClientBatchVectors) -> Total:
-        """Append the individual updates that the server requested from a batch of clients to the list `total`.
+        """Collect the individual updates, or other vectors, that the server requested from a batch of clients.
 
-        Each selected client adds one row, which holds its update or the other vector that `of` names.
+        Each selected client adds one row to the list `total`, which holds the rows collected so far.
         """
         positions = slice(None) if self.selected is None else np.flatnonzero(self.selected[terms.positions["cohort"]])
         return self._append_client_results(total, terms.clients[positions], terms.vectors[self.of][positions])
@@ -490,7 +495,7 @@ class ClientRows(_PerClientResultRequest):
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
         """Return the individual updates (or other vectors) that the server requested, one row per selected client.
 
-        `vectors` holds the vectors (|S|, d) of all participants, by name.
+        The argument `vectors` maps a name, such as `delta`, to an array (|S|, d) with one row per participant.
         """
         return vectors[self.of][np.arange(len(clients)) if self.selected is None else np.flatnonzero(self.selected)]
 
@@ -515,13 +520,13 @@ class ClientDots(_PerClientResultRequest, _InnerProductRequest):
 
     @property
     def serialized_fields(self) -> list[Any]:
-        """The type and the two operands of this request for per-client inner products, as JSON values for a worker."""
+        """The settings of this request for per-client inner products, as JSON values to send to a worker."""
         return ["dots", self.one, self.other]
 
     def add_client_batch(self, total: Total, terms: ClientBatchVectors) -> Total:
-        """Append each client's weighted inner product, such as its squared update norm, to the list `total`.
+        """Compute one weighted inner product per client in a batch, such as the squared norm of its update.
 
-        `terms` holds the vectors of one batch of clients.
+        The argument `terms` holds the clients' vectors. The products are appended to the list of results `total`.
         """
         positions, products = self._compute_batch_inner_products(terms)
         rows = np.zeros((len(terms.clients), 1))
@@ -540,8 +545,9 @@ class ClientDots(_PerClientResultRequest, _InnerProductRequest):
 class StoredUpdatesRequest(_PerClientResultRequest):
     """A request for the update that each client had stored before this round, with one row per client.
 
-    Strategies do not make this request. fedsim uses it in LoRA fine-tuning, when FedEx-LoRA changes the frozen base
-    weights. The server then holds the updates of up to all N clients at once.
+    Only FedEx-LoRA, a method for LoRA fine-tuning, needs this request; strategies do not use it. FedEx-LoRA changes the
+    frozen weights of the base model, and reads the stored updates when it does so. The server then holds the updates of
+    up to all N clients in memory.
     """
 
     of = DELTA
@@ -558,26 +564,30 @@ class StoredUpdatesRequest(_PerClientResultRequest):
         return result[:, 0].astype(np.int64), result[:, 1:]
 
     def select_clients(self, places: npt.NDArray[Any]) -> StoredUpdatesRequest:
-        """Return this request unchanged, because every worker gets the same request for its clients' stored updates.
-
-        Other kinds of requests hold one weight per client. They use this method to keep only one worker's weights.
-        """
+        """Return this request for the clients' stored updates unchanged, because it is the same for every worker."""
+        # Other kinds of requests hold one weight per client, and use this method to keep only one worker's weights.
         return self
 
     def add_client_batch(self, total: Total, terms: ClientBatchVectors) -> Total:
-        """Append the previous updates of a batch of participants to `total`, the list that goes to the server."""
+        """Collect the updates that a batch of participants stored in earlier rounds, to send them to the server.
+
+        They are appended to `total`, the list of updates collected so far.
+        """
         positions, rows = terms.memories[DELTA]
         return self.add_absent_clients_stored_vectors(total, terms.clients[positions], positions, rows)
 
     def add_absent_clients_stored_vectors(self, total: Total, clients: _Ids, places: _Ids, rows: _Rows) -> Total:
         """Collect the stored updates of the clients that are absent in this round, to send them to the server.
 
-        `rows` holds one update per client. The updates are appended to the list `total`.
+        The argument `rows` holds these updates. They are appended to `total`, the list of updates collected so far.
         """
         return self._append_client_results(total, clients, rows)
 
     def combine_replies(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
-        """Merge the clients' stored updates from all workers into one array of rows (client id, update), by id."""
+        """Merge the clients' stored updates from all workers into one array, sorted by client id.
+
+        Each row holds a client's id, followed by its update.
+        """
         rows = self.build_node_reply([*replies], size)
         return rows[np.argsort(rows[:, 0])]
 
@@ -591,7 +601,8 @@ NodeRequest = SumRequest | StoredUpdatesRequest
 def deserialize_sum_request(options: Sequence[Any], coefficients: Iterator[Vector]) -> NodeRequest:
     """Rebuild, on a worker, the server's request for a sum of client updates from its serialized form.
 
-    `options` holds the request's `serialized_fields`, and `coefficients` yields its arrays of per-client weights.
+    The serialized form has two parts. `options` holds the request's settings as JSON values, and `coefficients` yields
+    its arrays of per-client weights.
 
     >>> request = LinearSum(np.ones(1), np.zeros(1), of="control")
     >>> received = deserialize_sum_request(request.serialized_fields, iter(request.coefficients))
@@ -611,14 +622,15 @@ def deserialize_sum_request(options: Sequence[Any], coefficients: Iterator[Vecto
 
 
 def add_weighted_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -> Vector:
-    """Add the sum of `rows` (C, d), weighted by `coefficients` (C,), to `total` in place, and return the total.
+    """Add a weighted sum of C client vectors to the running sum `total` in place, and return the new total.
 
-    The sum is computed in float64 on the device of `rows`. A `total` of None counts as zero. This saves allocating a
-    zero vector, since most sums need only one call.
+    `rows` (C, d) holds the vectors, and `coefficients` (C,) holds their weights. A `total` of None counts as zero.
 
     >>> add_weighted_rows(None, np.array([1.0, 10.0]), np.array([[1, 2], [3, 4]], np.float32))
     array([31., 42.])
     """
+    # The sum is computed in float64 on the device of `rows`. Most sums need only one call, so accepting None as the
+    # total saves allocating a zero vector.
     term: Vector = np.einsum("i,ij->j", coefficients, rows)  # The last bits of `@` depend on the number of threads.
     if total is None:
         return term  # einsum starts from 0 itself, so 0 + term would be bitwise identical.
@@ -645,10 +657,10 @@ class SumPlan:
 
     Attributes
     ----------
-    requests : the distinct requests, by name.
-    answered_by : maps the name of each of the strategy's requests to the entry of `requests` that computes it.
-    cohort_sum : (name, factor) such that factor * sums[name] is the plain sum of the participants' updates. None if
-        that sum is not needed.
+    requests : maps a name to each distinct sum that the workers compute.
+    answered_by : maps the name that the strategy gave a sum to the key of the equal sum in `requests`.
+    cohort_sum : a pair (name, factor). Multiplying the named sum by the factor gives the unweighted sum of the
+        participants' updates. It is None if the unweighted sum is not needed.
     """
 
     requests: Mapping[str, NodeRequest]
@@ -684,10 +696,10 @@ def plan_requested_update_sums(
 ) -> SumPlan:
     """Decide which sums of client updates the workers compute in a round, so that equal sums are computed once.
 
-    `requests` holds the strategy's requests by name, and `size` is the number of participants.
-
     Parameters
     ----------
+    requests : a dict of the sums that the strategy needs.
+    size : the number of participants.
     rounds_stored : True if clients store their updates in a lower precision than float32. A stored update then differs
         from the update that the client sent.
     needs_cohort_sum : True if the unweighted sum of the participants' updates is needed too. If the strategy requests a
@@ -733,8 +745,11 @@ def group_clients_by_node(clients: _Ids, num_nodes: int, *, include_empty: bool 
 def select_request_for_node(asked: NodeRequest, places: _Ids, everyone: _Ids) -> NodeRequest:
     """Restrict the server's request for a sum of client updates to the clients of one node (a group of clients).
 
-    `places` holds the positions of the node's participants among all participants of the round. `everyone` holds the
-    ids of all clients of the node, including the absent ones.
+    Parameters
+    ----------
+    asked : the request, with the weights of the clients of all nodes.
+    places : the positions of this node's participants among all participants of the round.
+    everyone : the ids of all clients of this node. They are used if the sum also covers absent clients.
     """
     return asked.select_clients(everyone if asked.over == "all memories" else places)
 

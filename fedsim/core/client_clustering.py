@@ -26,9 +26,9 @@ class ClusteringDataRequest:
 
     Attributes
     ----------
-    kind : `losses` asks for the mean loss of each model on each client's data, (M, k). `deltas` asks for the update
-        that each client would send in this round, one row per client. A random projection reduces the dimension of long
-        updates. The row of a client that fails holds NaN.
+    kind : `losses` or `deltas`. With `losses`, the result (M, k) is the mean loss of each model on each client's data.
+        With `deltas`, the result has one row per client, with the update that the client would send in this round. Long
+        updates are shortened by a random projection. If a client fails, its row is NaN.
     clients : (M,) ascending client ids. None queries all clients, whether they are available or not.
     """
 
@@ -62,7 +62,7 @@ class ClusteredStrategy(Strategy, ABC):
     """The aggregation rule that updates each model."""
 
     def __post_init__(self) -> None:
-        """Copy the option `weights`, which sets how clients are weighted, from each cluster's aggregation rule."""
+        """Use the same client weighting (the option `weights`) as the aggregation rule inside the client clusters."""
         if getattr(self.inner, "weights", "uniform") != "uniform":
             object.__setattr__(self, "weights", self.inner.weights)
 
@@ -104,11 +104,12 @@ class ClusteredStrategy(Strategy, ABC):
 
     @property
     def memory_of(self) -> MemoryOf:  # type: ignore[override]  # a class variable in the base class
-        """How the strategy reuses the updates that clients stored in earlier rounds: `update` or `gradient`.
+        """How a clustered strategy reuses the updates that clients stored in earlier rounds.
 
-        With `update`, a stored update is used unchanged. With `gradient`, it is rescaled to the current learning rate.
-        A clustered strategy takes this setting from the aggregation rule that it applies within each cluster.
+        The value `update` means that they are used unchanged. The value `gradient` means that they are rescaled to the
+        current learning rate.
         """
+        # The setting comes from the aggregation rule that is applied within each cluster of clients.
         return self.rule.memory_of
 
     @property
@@ -135,10 +136,12 @@ class ClusteredStrategy(Strategy, ABC):
     def assign_clients(
         self, state: Any, cohort: Cohort, answers: npt.NDArray[Any]
     ) -> tuple[Any, ClusterAssignment | None]:
-        """Assign each client to a cluster, given the losses or updates that `request_clustering_data` requested.
+        """Assign each client to a cluster of similar clients, based on the clients' losses or updates.
 
-        `answers` holds these values, with one row per requested client. Return the strategy's next state and the new
-        assignment. An assignment of None keeps the current clusters. fedsim calls this method only after a request.
+        fedsim calls this method only if `request_clustering_data` asked for such losses or updates. The argument
+        `answers` holds them, with one row per queried client.
+
+        Return the strategy's next state and the new assignment. An assignment of None keeps the current clusters.
         """
 
     def get_cluster_plot_data(self, state: Any) -> Mapping[str, npt.NDArray[Any]]:

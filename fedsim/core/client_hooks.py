@@ -36,9 +36,10 @@ class ClientInstructions:
 
     Attributes
     ----------
-    shared : model-sized vectors for all clients, by name. They are sent as float32.
-    per_client : arrays with one number for each participant, by name.
-    proximal_mu : clients add proximal_mu * (w - x) to every gradient, where w is the local model and x its start.
+    shared : a dict of model-sized vectors that all clients receive, such as a control variate. They are sent as
+        float32.
+    per_client : a dict of arrays, each with one number per participant.
+    proximal_mu : FedProx's coefficient. Clients add proximal_mu * (local model - starting model) to every gradient.
     lr_factor : a factor for the clients' learning rate in this round.
     skips_communication : the round has no communication. Clients only train locally, and metrics are still recorded.
 
@@ -64,9 +65,10 @@ class ClientInstructions:
         return "NO_INSTRUCTIONS" if self is NO_INSTRUCTIONS else super().__reduce_ex__(protocol)
 
     def merge(self, other: ClientInstructions) -> ClientInstructions:
-        """Combine two sets of extra data that the server sends with the model, such as a rule's and a correction's.
+        """Combine two sets of extra data that the server sends to the clients along with the model.
 
-        Each set holds named vectors and named per-client numbers. A name must not occur in both sets.
+        For example, one set may come from the aggregation rule and the other from the drift correction. The two sets
+        must use different names for their vectors and per-client numbers.
         """
         duplicates = set(self.shared) & set(other.shared) | set(self.per_client) & set(other.per_client)
         assert not duplicates, f"the rule and its correction both send {duplicates} to the clients; rename one"
@@ -111,9 +113,10 @@ class ClientHookInputs:
     ----------
     round : the round number. The first round is 1.
     params : (d,) the global model.
-    stored : the vectors (C, d) that the clients stored earlier, by name; zeros for a client that has none yet.
+    stored : a dict of the vectors (C, d) that the clients stored in earlier rounds. A client without any gets zeros.
     has_stored : (C,) whether each client has stored vectors.
-    shared, per_client : the vectors (d,) and the numbers (C,) that the server sent to these clients, by name.
+    shared : a dict of the vectors (d,) that the server sent to all clients.
+    per_client : a dict of the arrays (C,) in which the server sent one number to each client.
     lr : the learning rate of the first local step.
     gradient : (C, d) each client's gradient at the global model, over all its examples. It is only computed for hooks
         that set `needs_full_gradient`.
@@ -236,9 +239,10 @@ class TrainingAdjustments:
     decay: float = 0.0
 
     def get_rounds_for_rng_seed(self, round: int) -> int | npt.NDArray[np.int64]:
-        """Return the round number that seeds the randomness of local training, such as the order of the batches.
+        """Return the round number that seeds the randomness of local training, such as the order of the examples.
 
-        If the clients of a batch need different round numbers, return one per client.
+        Usually this is the current round. If clients that train together need different round numbers, the result is an
+        array with one number per client.
         """
         if self.draw_rounds is None:
             return round
@@ -295,9 +299,11 @@ class ClientHooks:
     def get_reference_vectors(self, lane: ClientHookInputs) -> Mapping[str, Rows]:
         """Return the baselines (C, d) for compressing the vectors that clients store, such as control variates.
 
-        A client compresses and uploads only the difference between its new vector and the baseline, which the server
-        already knows. By default the baseline is the client's previous vector, which is zero at first. Override this
-        method if a vector has another initial value.
+        A baseline is a vector that both the client and the server know. The client compresses and uploads only the
+        difference from this baseline.
+
+        By default, the baseline is the vector that the client stored last, or zero if it has not stored one yet.
+        Override this method if a stored vector does not start at zero.
         """
         return lane.stored
 

@@ -73,9 +73,10 @@ class Codec(ABC):
         return False
 
     def get_variance_bound(self, size: int) -> float | None:
-        """Return a bound omega on the error of this codec C, such that E ||C(x) - x||^2 <= omega ||x||^2.
+        """Return a bound omega on the compression error of this codec C, or None if no bound is known.
 
-        None means that no bound is known. An unbiased codec needs the bound for error feedback.
+        The bound satisfies E ||C(x) - x||^2 <= omega ||x||^2. An unbiased codec must provide it to be used with error
+        feedback.
         """
         return None
 
@@ -94,7 +95,10 @@ class Codec(ABC):
             yield "weights", "every client weight must be positive and finite"
 
     def find_length_problem(self, size: int) -> str | None:
-        """Return an error as `key: message` if a vector with `size` entries cannot be compressed; else None."""
+        """Return an error message if this codec cannot compress a vector with `size` entries, and otherwise None.
+
+        The message has the form `<option name>: <what is wrong>`.
+        """
         return None
 
 

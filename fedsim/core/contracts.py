@@ -112,9 +112,10 @@ class Cohort:
     ----------
     round : the round number. The first round is 1.
     clients : ascending client ids. In buffered asynchronous training, a client can occur several times. Its updates are
-        then in the order of their arrival, and each one replaces the stored update before the next is used.
-    statistics : totals over the clients that replied: `clients`, `examples`, `steps`, `loss`, `delta_square`, and any
-        that the training method adds. They are available in `step`, but not yet in `ask`.
+        then processed in the order of arrival, and each update replaces the client's stored update.
+    statistics : a dict of totals over the clients that replied: `clients`, `examples`, `steps`, `loss` and
+        `delta_square` (squared update norms). A training method may add more. A strategy can read them in its `step`
+        method, but not in `ask`, which runs before training.
     delays : each update's staleness in asynchronous training, and None otherwise. Read it through `staleness`.
 
     Examples
@@ -133,7 +134,10 @@ class Cohort:
 
     @property
     def staleness(self) -> Ids:
-        """For each update, the number of server steps since its client received the model; 0 if synchronous."""
+        """The staleness of each update: the number of server steps since its client received the global model.
+
+        In synchronous training, all values are 0.
+        """
         return np.zeros(len(self.clients), np.int64) if self.delays is None else self.delays
 
 
@@ -143,10 +147,10 @@ class Diagnostics:
 
     Attributes
     ----------
-    values : the round's metrics, by their registered names.
-    vectors : named arrays with one value per client. Two names are special. `weight` is the estimated inverse
-        participation probability, which fedsim compares with the true one if known. `cutoff` marks the clients whose
-        estimate was capped in this round, which fedsim counts. Other arrays are reported unchanged.
+    values : a dict of the round's metrics. Each key is the name under which the metric is registered.
+    vectors : a dict of arrays with one value per client. They are reported unchanged, except for two keys:
+      - `weight` holds estimates of 1 / p_i. fedsim compares them with the true values, if these are known.
+      - `cutoff` marks the clients whose estimate was capped in this round. fedsim counts these clients.
     heuristics : the names of the strategy's options whose theoretical assumptions do not hold in this run.
 
     Examples
@@ -191,7 +195,8 @@ class Strategy(Generic[StateT]):
 
     @property
     def rule(self) -> Rule | None:
-        """The aggregation rule that updates the server model: this strategy, the rule that it wraps, or None."""
+        """The aggregation rule with which this strategy updates the server's model, or None if there is none."""
+        # This is either the strategy itself or a rule that it wraps.
         return None
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
@@ -296,16 +301,20 @@ class Correction(ClientHooks, ABC, Generic[StateT]):
     def get_stored_vector_means(self, state: StateT) -> Mapping[str, Vector]:
         """Return the server's running means of the vectors that clients store, such as SCAFFOLD's control variates.
 
-        The means are keyed by the vector's name. fedsim uses them to verify that they match the clients' vectors.
+        The result maps the name of each stored vector to its mean. fedsim checks that each running mean equals the
+        actual mean of the clients' vectors.
         """
         return {}
 
     def update_after_reclustering(self, state: StateT, sum_stored: Callable[[str, Vector], Vector]) -> StateT:
         """Return the drift correction's server state after clustered learning has moved clients between clusters.
 
-        Each cluster has its own state. fedsim already recomputes the state's means of client vectors, such as control
-        variates. Override this method if anything else in the state depends on the cluster's members. `sum_stored(name,
-        weights)` returns the weighted sum of the clients' stored vectors of that name, given one weight per client.
+        Each cluster of clients has its own state. fedsim itself recomputes the means of the clients' stored vectors,
+        such as the server's control variate. Override this method only if another part of the state depends on which
+        clients are in the cluster.
+
+        The argument `sum_stored` is a function. Given the name of a stored vector and one weight per client, it returns
+        the weighted sum of that vector over the clients.
         """
         return state
 
@@ -325,10 +334,10 @@ class Correction(ClientHooks, ABC, Generic[StateT]):
         return NO_INSTRUCTIONS
 
     def ask(self, state: StateT, cohort: Cohort) -> Mapping[str, SumRequest]:
-        """Request the sums over the participants that this drift correction needs in a round, by name.
+        """Return a dict of the sums over the participants that this drift correction needs in a round.
 
-        For example, SCAFFOLD requests a `LinearSum` of the changes in the control variates. `step` receives the
-        results.
+        For example, SCAFFOLD requests the weighted sum of the changes in the clients' control variates. The
+        correction's `step` method receives the computed sums under the same keys.
         """
         return {}
 
@@ -415,7 +424,7 @@ class Rule(Strategy[StateT], ClientHooks, ABC):
 
     @property
     def rule(self) -> Rule:
-        """The aggregation rule of this strategy. A `Rule` wraps no other strategy, so it returns itself."""
+        """The aggregation rule of this strategy, which is the strategy itself."""
         return self
 
     @property
@@ -426,9 +435,10 @@ class Rule(Strategy[StateT], ClientHooks, ABC):
     def select_model_receivers(self, state: StateT, round: int) -> Ids:
         """Return the ascending ids of the clients that replace their own model with the server's before a round.
 
-        These clients need not take part in that round. fedsim calls this method only for strategies in which clients
-        keep their own models, which list `OWN_MODEL` in `stored_vectors`.
+        A client may receive the model even if it does not take part in that round. fedsim calls this method only for
+        strategies in which clients keep their own models between rounds, such as FedPBC.
         """
+        # Such a strategy lists `OWN_MODEL` in its attribute `stored_vectors`.
         return np.zeros(0, np.int64)
 
     def is_unbiased(self) -> bool:

@@ -61,7 +61,7 @@ class TargetSpec:
 
     @property
     def is_regression(self) -> bool:
-        """Whether the task is regression."""
+        """Whether the targets are real numbers (regression) rather than classes or tokens."""
         return self.num_classes == 0
 
     @property

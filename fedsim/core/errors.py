@@ -152,4 +152,7 @@ class LockedError(FedsimError):
 
 
 class HostLostError(ClusterLostError):
-    """A worker process died and took its clients' stored state with it, so their training cannot simply be retried."""
+    """A worker process died, and the state that it stored for its clients was lost.
+
+    Without that state, fedsim cannot simply repeat these clients' training on another worker.
+    """

@@ -20,12 +20,13 @@ class NewerFormatError(ScenarioError):
 
 @dataclass(frozen=True)
 class VersionedFormat:
-    """A file format with a version number, and the migrations that upgrade files of older versions.
+    """A file format with a version number, and the functions that upgrade files of older versions.
 
     Attributes
     ----------
-    name : what error messages call the format.
-    migrations : the first turns version 1 into version 2, the second turns 2 into 3, and so on.
+    name : the name of the format in error messages.
+    migrations : the upgrade functions. The first converts version 1 to version 2, the second converts version 2 to
+        version 3, and so on.
 
     >>> table = VersionedFormat("table", (lambda old: {**old, "unit": "s"},))
     >>> table.version, table.upgrade({"format": 1}, "a.json")
@@ -37,10 +38,8 @@ class VersionedFormat:
 
     @property
     def version(self) -> int:
-        """The version number of the file format that this release of fedsim writes.
-
-        The first version is 1, and each function that upgrades older files adds one version.
-        """
+        """The version number of the file format that this release of fedsim writes."""
+        # The first version is 1, and each migration adds one version.
         return len(self.migrations) + 1
 
     def check_version(self, version: object, path: object) -> int:

@@ -214,9 +214,9 @@ class LocalTrainingConfig:
 
     @property
     def memory_saving_option(self) -> str | None:
-        """The name of a memory-saving option that is set, such as `accumulate`, or None.
+        """The name of an enabled option that reduces RAM or GPU memory use, or None if there is none.
 
-        With such an option, clients train one at a time.
+        An example is `accumulate`, for gradient accumulation. With such an option, clients train one at a time.
         """
         keys = {"precision": "float32", "accumulate": 1, "gradient_checkpointing": False}
         return next((key for key, default in keys.items() if getattr(self, key) != default), None)

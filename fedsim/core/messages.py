@@ -59,8 +59,8 @@ class ClientTrainingJob(NamedTuple):
     client : the client's id.
     version : the version of the global model that the client starts from.
     repeat : how many earlier jobs of this client started from the same version.
-    slot : the place in the worker's storage that holds the trained update until it is due at the server. It is -1 if
-        the worker trains the job only when the update is due.
+    slot : a worker may train a job before its simulated arrival time. It then keeps the update at this index of its
+        storage. The value -1 means that the job is trained only at its arrival time.
     """
 
     number: int
@@ -74,16 +74,17 @@ class ClientTrainingJob(NamedTuple):
 class AsyncTrainingJobs:
     """The training jobs that the server sends to a worker in buffered asynchronous training, as in FedBuff.
 
-    It is part of a `Task`. Each job starts from its own version of the global model.
+    Each job is one client's local training, and starts from its own version of the global model. The server sends these
+    jobs as part of its task for one server step.
 
     Attributes
     ----------
     arrivals : the jobs whose updates reach the server in this step, one for each client of the task.
-    early_jobs : jobs that the worker trains in advance, sorted by client. The worker keeps their updates until they are
-        due at the server.
-    models : the flat model vectors that these jobs start from, by version.
+    early_jobs : jobs that the worker trains in advance, sorted by client. The worker keeps their updates until their
+        simulated arrival time.
+    models : maps each model version that a job starts from to that model's flat vector.
     instructions : the extra data that the strategy sends with each model version, such as a control variate. Values
-        that differ per client are stored in the `Task` instead.
+        that differ per client are in the task itself.
     """
 
     arrivals: tuple[ClientTrainingJob, ...]

@@ -16,15 +16,15 @@ import numpy.typing as npt
 class Buffers:
     """The model buffers that change in training, such as batch norm statistics.
 
-    In the model's flat vector, the buffers come after the parameters.
+    fedsim stores a model as one flat vector, in which the buffers come after the parameters.
 
     Attributes
     ----------
     names, shapes : the names and shapes of the tensors, in order.
     itemsizes : the bytes per entry of each tensor in the PyTorch module.
     local : whether each client keeps its own buffers instead of sending them.
-    read_only : the number of entries at the end that only the server writes, such as the change of a LoRA base. Clients
-        neither send nor keep them. Their itemsize is 0, because the method that writes them counts their traffic.
+    read_only : the number of entries, at the end of the buffers, that only the server changes. An example is a change
+        to the frozen base weights in LoRA fine-tuning. Clients neither upload nor keep these entries.
 
     Examples
     --------
@@ -32,6 +32,8 @@ class Buffers:
     >>> buffers.size, buffers.nbytes
     (6, 24)
     """
+
+    # Read-only entries have an itemsize of 0, because the method that writes them counts their traffic itself.
 
     names: tuple[str, ...] = ()
     shapes: tuple[tuple[int, ...], ...] = ()

@@ -17,7 +17,10 @@ Role = Literal["shared", "private", "frozen"]
 class _SameRoleParameterRange(NamedTuple):
     """A slice of the flat model vector whose parameters are all shared, all private to clients, or all frozen.
 
-    `whole` is its position in the full model vector. `part` is its position among the entries with the same role.
+    Attributes
+    ----------
+    whole : the position of the slice in the vector of all parameters.
+    part : its position in the shorter vector of only the shared, only the private or only the frozen parameters.
     """
 
     whole: slice
@@ -34,12 +37,12 @@ def _concatenate_slices(rows: Rows, slices: list[slice]) -> Rows:
 class ParameterRoles:
     """The role of each tensor of a model: shared with the server, private to each client, or frozen.
 
-    - *Shared* tensors form the server's model. Strategies, codecs and privacy noise see only these.
+    - *Shared* tensors form the server's model. Aggregation, compression and privacy noise apply only to these.
     - *Private* tensors stay with each client.
-    - *Frozen* tensors keep their initial values during federated training, and are neither sent nor stored. Parameters
-      that do not require grad are frozen for good, and are not part of any layout.
+    - *Frozen* tensors keep their initial values during federated training, and are neither sent nor stored.
 
-    The tensors of one role form a flat vector of their own: parameters first, then buffers, in the model's order.
+    The tensors of each role are concatenated into one flat vector: parameters first, then buffers, in the model's
+    order. Parameters with `requires_grad=False` never train, and are in none of these vectors.
 
     >>> segments = ParameterRoles(Layout(("body", "head"), ((2,), (1,))), private_names=frozenset({"head"}))
     >>> segments.shared.names, segments.extract_params_by_role(np.array([1.0, 2.0, 3.0]), "private").tolist()
@@ -74,28 +77,30 @@ class ParameterRoles:
         return frozenset[int]().union(*(self._indices_by_role[role] for role in roles))
 
     def extract_params_by_role(self, whole: Rows, role: Role) -> Rows:
-        """From flat vectors of the full model, select the entries of the tensors with one role. This may return a view.
+        """Return the shared, private or frozen parameters from flat vectors of the full model.
 
-        The role is shared (aggregated by the server), private (kept on each client) or frozen (not trained).
+        Shared parameters are aggregated by the server, private ones stay on each client, and frozen ones are not
+        trained. The result may be a view of the input array.
         """
         return _concatenate_slices(
             whole, [span.whole for span in self._ranges_by_role[role] if span.whole.start < whole.shape[-1]]
         )
 
     def extract_buffers_by_role(self, buffers: Rows, role: Role) -> Rows:
-        """From the model's flattened buffers, such as batch norm statistics, select the entries with one role.
+        """Return the shared, private or frozen part of a model's flattened buffers, such as batch norm statistics.
 
-        The role is shared (aggregated by the server), private (kept on each client) or frozen (not trained). The result
-        may be a view.
+        Shared buffers are aggregated by the server, private ones stay on each client, and frozen ones are not trained.
+        The result may be a view of the input array.
         """
         size = self.full_layout.size
         slices = [span.whole for span in self._ranges_by_role[role] if span.whole.start >= size]
         return _concatenate_slices(buffers, [slice(columns.start - size, columns.stop - size) for columns in slices])
 
     def insert_params_by_role(self, whole: Rows, role: Role, part: Rows) -> None:
-        """Copy `part` into flat vectors of the full model, in place, at the positions of the tensors with one role.
+        """Write the values of the shared, private or frozen parameters into flat vectors of the full model, in place.
 
-        The role is shared (aggregated by the server), private (kept on each client) or frozen (not trained).
+        Shared parameters are aggregated by the server, private ones stay on each client, and frozen ones are not
+        trained. The argument `part` holds the values of one of these three groups.
         """
         for span in self._ranges_by_role[role]:
             if span.whole.start < whole.shape[-1]:

@@ -77,14 +77,17 @@ class PersonalLane(Protocol):
         batches: str | None = None,
         on_step: StepHook | None = None,
     ) -> None:
-        """Train the clients' models with the `client:` settings. The change of the shared tensors goes to the server.
+        """Train the clients' models with the scenario's `client:` settings.
+
+        Only the change in the shared tensors is sent to the server. The private tensors stay on the clients.
 
         Parameters
         ----------
         only : train only the shared or only the private tensors, and keep the others fixed.
-        epochs, steps : replace `client.local_epochs` and `client.local_steps`.
-        batches : a name that seeds a separate sequence of batches. By default the round's usual batches are used.
-        on_step : is called with a `LocalStep` before each step. It may return gradients to use in that step.
+        epochs, steps : override `client.local_epochs` and `client.local_steps`.
+        batches : any name. Each name gives a different random order of the minibatches. None uses the round's usual
+            order.
+        on_step : a callback that receives a `LocalStep` before each step. It may return gradients to use in that step.
         """
 
     def train_copy(
@@ -97,13 +100,19 @@ class PersonalLane(Protocol):
         steps: int | None = None,
         batches: str | None = "copy",
     ) -> Rows:
-        """Train and return a personal model for each of C clients, starting from the parameters `start` (C, d).
+        """Train and return a personal model for each of C clients, as in Ditto.
 
-        The personal model is separate from the shared model, as in Ditto, and is not sent to the server. The term
-        proximal_mu * (parameters - anchor) is
-        added to every gradient, to pull the model toward the parameters `anchor`. The strategy's drift correction and
-        proximal term do not apply. `epochs` or `steps` overrides the length of training. `batches` is a name that seeds
-        the order of the batches; None uses the round's usual batches.
+        A personal model is separate from the shared model, and is not sent to the server. The strategy's drift
+        correction and proximal term do not apply to it.
+
+        Parameters
+        ----------
+        start : (C, d) the parameters from which the personal models start.
+        anchor, proximal_mu : the term proximal_mu * (parameters - anchor) is added to every gradient. It pulls each
+            personal model toward the parameters `anchor`.
+        epochs, steps : override `client.local_epochs` and `client.local_steps`.
+        batches : any name. Each name gives a different random order of the minibatches. None uses the round's usual
+            order.
         """
 
 
@@ -159,9 +168,10 @@ class PersonalMethod:
         return ()
 
     def start(self, params: Parameters) -> Mapping[str, Parameters]:
-        """Return the vectors that a personalization method first stores on a client, such as a personal model.
+        """Return the initial values of the vectors that a personalization method stores on each client.
 
-        The result maps each vector's name to its initial value. The argument holds the initial global parameters (d,).
+        An example is a personal model. The method receives the initial global parameters (d,), and returns a dict from
+        each vector's name to its value.
         """
         return {}
 

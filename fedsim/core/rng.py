@@ -47,10 +47,10 @@ def derive_rng_key(seed: int, purpose: str, *numbers: int) -> int:
 
 
 def derive_round_rng_keys(seed: int, purpose: str, rounds: int | npt.NDArray[np.int64]) -> Key:
-    """Return the key that seeds the random draws of a round.
+    """Return the 128-bit key that seeds the random draws of a round, or one such key per client.
 
-    `rounds` is a round number, or an array with one round number for each of C clients. For an array, the result has
-    the shape (2, C, 1), because each client's 128-bit key is split into two 64-bit halves.
+    If `rounds` is a single round number, the result is one integer. If it is an array with a round number for each of C
+    clients, the result is an array (2, C, 1). Its first axis holds the two 64-bit halves of each key.
 
     >>> rows = np.arange(2)[:, None]
     >>> keys = derive_round_rng_keys(1, "a", np.array([3, 4]))
@@ -84,9 +84,10 @@ def create_generator(seed: int, purpose: str, *numbers: int) -> np.random.Genera
 
 
 class _FixedPhiloxSeedSequence(ISeedSequence):
-    """A seed sequence that gives NumPy's Philox generator a fixed key.
+    """A NumPy seed sequence that passes a fixed key to the Philox random generator.
 
-    It is faster than `Philox(key=...)`, which reads entropy from the operating system that it never uses.
+    It exists for speed: `Philox(key=...)` gives the same numbers, but also reads unused entropy from the operating
+    system.
     """
 
     def __init__(self, key: int) -> None:
@@ -104,10 +105,14 @@ def _mix_bits(z: U64) -> U64:
 
 
 def draw_random_bits(key: Key, *coordinates: npt.ArrayLike) -> U64:
-    """Return 64 reproducible random bits for each index, such as (client, example), by hashing it with `key`.
+    """Return 64 reproducible random bits for each tuple of indices, such as (client, example).
 
-    `key` comes from `derive_rng_key`. `coordinates` are arrays of non-negative integers that broadcast together. The
-    result at (i, j, ...) depends only on the key and on i, j, ...
+    Each result is a hash of the seed `key` and one tuple of indices, so it does not depend on any other draw.
+
+    Parameters
+    ----------
+    key : the seed, as `derive_rng_key` returns it.
+    coordinates : one array of non-negative integers for each index of the tuple. The arrays are broadcast together.
     """
     shape = np.broadcast_shapes(*(np.shape(c) for c in coordinates))
     state: Any
@@ -134,16 +139,17 @@ def draw_uniforms(key: Key, *coordinates: npt.ArrayLike) -> npt.NDArray[np.float
 def draw_uniform_matrix(
     key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.int64]
 ) -> npt.NDArray[np.float64]:
-    """Return a matrix of reproducible uniform random numbers, computed on the device of `columns` (CPU or GPU).
+    """Return a matrix of reproducible uniform random numbers in [0, 1).
 
-    Entry (i, j) depends only on the generator key `key` and on the integer indices `rows[i]` and `columns[j]`. The hash
-    uses int64, because PyTorch has no arithmetic on uint64. Both types overflow in the same way, and a bit mask makes
-    their right shifts equal.
+    `rows` and `columns` are arrays of integer indices. Entry (i, j) depends only on the seed `key`, on `rows[i]` and on
+    `columns[j]`. The matrix is computed on the device that holds `columns` (CPU or GPU).
 
     >>> key, rows, columns = derive_rng_key(1, "a"), np.array([0, 7]), np.arange(50)
     >>> np.array_equal(draw_uniform_matrix(key, rows, columns), draw_uniforms(key, rows[:, None], columns))
     True
     """
+    # This is the hash of `draw_random_bits`, computed in int64 because PyTorch has no arithmetic on uint64. Both types
+    # overflow in the same way. Only the right shift differs: int64 copies the sign bit, which the mask below removes.
 
     def shifted(z: npt.NDArray[np.int64], count: int) -> npt.NDArray[np.int64]:
         return (z >> count) & ((1 << (64 - count)) - 1)
@@ -187,8 +193,12 @@ _TWO_32 = float(2**32)
 class BernoulliThresholds:
     """Probabilities converted to integer thresholds, so that a Bernoulli draw usually needs only 32 random bits.
 
-    A probability p is stored as p * 2**32 = `whole` + `rest`, where `whole` is an integer and 0 <= `rest` <= 1. There
-    is either one threshold for all clients, or one per client.
+    There is either one probability p for all clients, or one per client.
+
+    Attributes
+    ----------
+    whole : the integer part of p * 2**32, with which 32 random bits are compared.
+    rest : the remainder, between 0 and 1. It decides the draw only if the random bits equal `whole`.
     """
 
     whole: npt.NDArray[np.uint32]
@@ -196,11 +206,9 @@ class BernoulliThresholds:
 
     @classmethod
     def from_probabilities(cls, probabilities: npt.NDArray[np.float64] | float) -> BernoulliThresholds:
-        """Convert probabilities to 32-bit integer thresholds, so that Bernoulli draws can compare raw random bits.
-
-        For each probability p, the field `whole` holds the integer part of p * 2**32, and `rest` holds the remainder.
-        For p = 1, `whole` is 2**32 - 1 and `rest` is 1.
-        """
+        """Convert probabilities to 32-bit integer thresholds, so that Bernoulli draws can compare raw random bits."""
+        # `whole` is the integer part of p * 2**32, and `rest` is the remainder. For p = 1, 2**32 does not fit in 32
+        # bits, so `whole` is 2**32 - 1 and `rest` is 1.
         scaled = np.asarray(probabilities, dtype=np.float64) * _TWO_32
         whole = np.minimum(np.floor(scaled), _TWO_32 - 1)
         return cls(whole.astype(np.uint32), scaled - whole)

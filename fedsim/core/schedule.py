@@ -28,8 +28,8 @@ class Schedule(ABC):
     def get_lr(self, initial_lr: float, count: int) -> float:
         """Return the scheduled learning rate, given the initial learning rate.
 
-        `count` is the number of the current round, or of the current step for a per-step schedule. The first is number
-        1.
+        The argument `count` is the current round, or the current step if the rate changes at every step. Rounds and
+        steps are numbered from 1.
         """
 
 

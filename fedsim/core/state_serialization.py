@@ -169,14 +169,15 @@ def _convert_dict_key_for_json(key: Any, prefix: str) -> str | int:
 
 
 def restore_state(template: T, arrays: Mapping[str, npt.NDArray[Any]], modules: Sequence[str] = ()) -> T:
-    """Rebuild a nested state from the named arrays that `pack_state` wrote to a checkpoint.
+    """Rebuild a nested state, such as a strategy's server state, from the arrays that were saved in a checkpoint.
 
     Parameters
     ----------
-    template : an example state of the same run, such as the initial state. It supplies what a checkpoint lacks: the
-        dataclass types, the constant objects, and the values of fields that were added later. If the checkpoint does
-        not describe its nested structure, the template's structure is used.
-    modules : the modules in which to look first for a dataclass that `template` does not contain.
+    template : an example of the state, such as the run's initial state. It provides what a checkpoint does not save:
+        dataclass types, objects that never change, and fields that newer releases added. It also provides the nesting,
+        if the checkpoint does not record it.
+    arrays : the saved arrays, as `pack_state` returned them.
+    modules : the modules to search first if the checkpoint refers to a dataclass that is not in the template.
 
     >>> restore_state({"n": 0}, pack_state({"n": 7, "seen": [3]}))
     {'n': 7, 'seen': [3]}

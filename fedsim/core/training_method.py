@@ -50,12 +50,14 @@ class LocalTrainingResult:
 
     Attributes
     ----------
-    delta : local minus global parameters, as one flat vector or as tensors by name. The trained module is accepted too.
-    metrics : numbers by name. The mean over a round's clients is logged as `client.<name>`. A metric named `loss` or
-        `train_loss` also becomes the run's `train_loss`.
-    state : passed to this client the next time it participates. It may hold numbers, strings, arrays and tensors,
-        nested in lists, tuples and mappings. It stays on the client's worker and is saved in checkpoints.
-    scalars : a few numbers that are sent instead of a delta. The training class must then define `restore`.
+    delta : local minus global parameters, as one flat vector or a dict of tensors. You may pass the trained PyTorch
+        module instead.
+    metrics : a dict of numbers. Each is averaged over the round's clients and logged as `client.<name>`. A metric named
+        `loss` or `train_loss` also becomes the run's `train_loss`.
+    state : data that this client receives again the next time it participates. It may hold numbers, strings, arrays and
+        tensors, nested in lists, tuples and mappings. It stays on the client's worker and is saved in checkpoints.
+    scalars : a few numbers that are sent instead of a delta. The training class must then define a method `restore`,
+        which rebuilds the delta from them.
 
     Examples
     --------
@@ -114,7 +116,7 @@ BUILT_IN = create_lazy_catalog("fedsim.clients.works", "name")
 
 
 def get_catalog() -> Mapping[str, type[TrainingMethod]]:
-    """Return the built-in local training methods by name."""
+    """Return a dict that maps the name of each built-in local training method to its config class."""
     return {"sgd": BuiltInTraining, **BUILT_IN()}
 
 

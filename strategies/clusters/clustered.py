@@ -80,7 +80,11 @@ class Clustered(ClusteredStrategy):
     """The rule that updates each cluster's model."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Check the clustering options: `distance` or `clusters` must be set, and `step_schedule` must count rounds."""
+        """Yield (option name, error message) for each invalid option of the clustered strategy.
+
+        A distance threshold or a number of clusters must be set. The server's learning rate schedule must advance once
+        per round, not once per local step.
+        """
         yield from super().find_problems()
         if self.distance is None and self.clusters is None:
             yield "", "set distance, clusters, or both, to decide how many clusters of clients are formed"
@@ -91,7 +95,9 @@ class Clustered(ClusteredStrategy):
             )
 
     def get_server_lr_factor(self, round: int) -> float:
-        """Return the factor on the server learning rate, which follows `step_schedule` once the clusters are formed.
+        """Return the factor that scales the server learning rate in a round of clustered learning.
+
+        The factor is 1 until the clients are clustered. It then follows the schedule in the option `step_schedule`.
 
         >>> from fedsim.optimizers.schedules.linear import Linear
         >>> rule = Clustered(after=10, clusters=2, step_schedule=Linear(rounds=2, min=0.46))
@@ -109,7 +115,8 @@ class Clustered(ClusteredStrategy):
     def request_clustering_data(self, state: ClusterTree, cohort: Cohort) -> ClusteringDataRequest | None:
         """Request an update from every client, to cluster the clients by the similarity of their updates.
 
-        This happens once, after the first `after` rounds in which all clients train a single model.
+        This happens only once. Until then, all clients train a single model, for the number of rounds that the option
+        `after` sets.
         """
         return ClusteringDataRequest("deltas") if cohort.round == self.after + 1 else None
 

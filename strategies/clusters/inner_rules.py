@@ -11,7 +11,7 @@ from fedsim.strategies.plugin import EXTENSION_POINT
 
 
 def get_single_model_rules() -> dict[str, type[Any]]:
-    """Return the built-in aggregation rules that can update one cluster's model, by name.
+    """Return a dict of the built-in aggregation rules that clustered learning can use within one group of clients.
 
     >>> "fedstale" in get_single_model_rules()
     True

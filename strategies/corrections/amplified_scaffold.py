@@ -92,7 +92,8 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
     def _get_control_variates(self, lane: ClientHookInputs) -> Rows:
         """Return the control variates that the clients use in this round of Amplified SCAFFOLD.
 
-        A client switches to its new control variate when it first takes part in each period of `period` rounds.
+        The algorithm divides training into periods with a fixed number of rounds. A client switches to its new control
+        variate the first time that it takes part in a period.
         """
         # (C, d). At the first participation, `next` still holds the mean from the client's previous period.
         return np.where(lane.per_client["visits"][:, None] == 0, lane.stored["next"], lane.stored["control"])
@@ -102,9 +103,10 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
         return TrainingAdjustments(shift=lane.shared["c"] - self._get_control_variates(lane))
 
     def after_training(self, lane: ClientHookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
-        """Store each client's control variate, and its mean gradient in the current period of `period` rounds.
+        """Store each client's control variate, and the mean of its recent gradients without the drift correction.
 
-        The mean excludes the drift correction. It becomes the client's control variate in a later period.
+        Amplified SCAFFOLD divides training into periods with a fixed number of rounds. The mean covers the current
+        period, and becomes the client's control variate in a later period.
         """
         control, before = self._get_control_variates(lane), lane.stored["next"]
         raw = compute_mean_gradients(trained, lane.shared["c"] - control, before)

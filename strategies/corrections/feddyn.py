@@ -91,10 +91,10 @@ class FedDyn(Correction[FedDynState]):
         return ClientInstructions(proximal_mu=self.alpha)
 
     def ask(self, state: FedDynState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sum of the clients' updates, from which the server updates its state.
+        """Request the weighted sum of the clients' updates, from which FedDyn updates its server state.
 
-        Clients may store their gradient estimates in low precision. A second sum collects the resulting rounding
-        errors.
+        Each FedDyn client stores an estimate of its gradient, possibly in low precision. The sum of the resulting
+        rounding errors is requested too, so that the server state stays consistent with the stored values.
         """
         weights = state.population.weights[cohort.clients]
         return {"moved": LinearSum(weights), "lost": LinearSum(weights, of=f"{ROUNDING_ERROR_PREFIX}gradient")}
@@ -102,7 +102,11 @@ class FedDyn(Correction[FedDynState]):
     def step(
         self, state: FedDynState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[FedDynState, Vector | None]:
-        """Update FedDyn's server state h with this round's client updates, and subtract h / alpha from the update."""
+        """Update FedDyn's server state with this round's client updates, and use it to correct the model update.
+
+        The state is the vector h of the FedDyn paper. The correction subtracts h / alpha, where alpha is the
+        regularization coefficient.
+        """
         if self.alpha == 0.0:  # h / alpha would be 0 / 0
             return state, update
         if len(cohort) == 0:

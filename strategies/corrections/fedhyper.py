@@ -88,10 +88,10 @@ class FedHyper(Correction[ClientLrState]):
                 yield key, "only applies if the learning rate adapts at each local step; set form: cl or form: both"
 
     def find_problems_in(self, setting: CorrectionContext) -> Iterator[tuple[str, str]]:
-        """Reject the setting `memory.of: gradient`, which does not work with FedHyper.
+        """Reject FedHyper if clients' stored updates are rescaled to the current learning rate (`memory.of: gradient`).
 
-        That setting rescales clients' stored updates according to the learning rate schedule. FedHyper changes the
-        learning rate outside of the schedule, so the rescaling would be wrong.
+        The rescaling assumes that the learning rate follows the configured schedule. FedHyper adapts the rate during
+        the run, so the rescaling would be wrong.
         """
         if setting.rule.stores_updates and (setting.memory.of or setting.rule.memory_of) == "gradient":
             text = (
@@ -102,7 +102,7 @@ class FedHyper(Correction[ClientLrState]):
 
     @property
     def has_no_hooks(self) -> bool:
-        """Whether the learning rate adapts only between rounds, so that the client hooks can be skipped."""
+        """Whether FedHyper needs no code on the clients, because it adapts the learning rate only between rounds."""
         return self.form == "sl"  # The server sends the factor, so clients can use the fast default training step.
 
     def before_training(self, lane: ClientHookInputs) -> TrainingAdjustments:

@@ -63,7 +63,10 @@ class Scaffnew(Correction[ScaffnewState]):
     """p, the probability that the models are averaged after a step."""
 
     def find_problems_in(self, setting: CorrectionContext) -> Iterator[tuple[str, str]]:
-        """Require one plain SGD step per round, and float32 storage for the clients' own models."""
+        """Reject settings that Scaffnew does not support.
+
+        Scaffnew needs exactly one plain SGD step per round, and clients must store their own models in float32.
+        """
         work = setting.client
         if work.local_steps != 1:
             yield (

@@ -114,16 +114,22 @@ class Scaffold(Correction[ScaffoldState]):
 def check_optimizer_is_sgd(
     setting: CorrectionContext, name: str, reason: str = "computes gradients from the SGD update, as delta / (K lr)"
 ) -> Iterator[tuple[str, str]]:
-    """Yield an error unless the client optimizer is SGD. `reason` says why the correction `name` needs SGD."""
+    """Yield an error if the client optimizer is not SGD, for a drift correction that requires SGD.
+
+    The error message includes the correction's `name` and the `reason` for the requirement.
+    """
     if setting.client.optimizer != "sgd":
         yield "client.optimizer", f"{name} {reason}, so it needs sgd; got {setting.client.optimizer}"
 
 
 def compute_mean_gradients(trained: TrainedClients, shift: Rows, otherwise: Rows) -> Rows:
-    """Recover each client's mean gradient over its local steps from its update, without the drift correction.
+    """Recover each client's mean gradient (C, d) over its local steps from its model update.
 
-    The result (C, d) is -update / (effective learning rate) - (the correction that was added to the gradients).
-    `otherwise` (C, d) holds fallback gradients, for clients that took no step or had a learning rate of 0.
+    The update is divided by minus the sum of the learning rates, adjusted for momentum. Then the drift correction
+    `shift`, which was added to every gradient, is subtracted.
+
+    A client that took no step or had a learning rate of 0 reveals no gradient. For such a client, the result is its row
+    of the fallback array `otherwise` (C, d).
     """
     lr: Any = trained.effective_lr[:, None]
     moved = lr > 0  # (C, 1); a client that did not move reveals no gradient

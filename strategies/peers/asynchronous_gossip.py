@@ -87,10 +87,12 @@ class AsynchronousGossip:
     def advance_training_schedule(
         self, seed: int, clocks: ClientTrainingSchedule, tick: int
     ) -> tuple[ClientTrainingSchedule, Ids]:
-        """Advance asynchronous gossip by one round. Return each client's next training time, and who was due to train.
+        """Advance asynchronous gossip by one round, and determine whose turn it is to train.
 
-        Time is counted in ticks, one per round. A client that is due but absent skips this training.
+        Return the round in which each client trains next, and the clients whose turn it is now. A client that is absent
+        at its turn skips this training.
         """
+        # Time is counted in ticks, one per round.
         return self._draw_training_intervals(seed, clocks, tick), np.flatnonzero(clocks.due == tick)
 
     def _draw_training_intervals(self, seed: int, clocks: ClientTrainingSchedule, tick: int) -> ClientTrainingSchedule:
@@ -105,9 +107,10 @@ class AsynchronousGossip:
 
 @dataclass(frozen=True)
 class ClientTrainingSchedule:
-    """The training schedule of asynchronous gossip: the round (tick) in which each client trains next.
+    """The round in which each client trains next in asynchronous gossip.
 
-    After each training, a client waits for a random number of rounds. `turns` counts these random draws per client.
+    After each training, a client waits for a random number of rounds. The attribute `turns` counts how many waiting
+    times each client has drawn so far.
     """
 
     due: Ids

@@ -30,14 +30,15 @@ ITERATIONS = 300
 
 @dataclass(frozen=True)
 class SparseMixingMatrix:
-    """A sparse gossip mixing matrix, with one row for each of the M clients that average models in a round.
+    """A gossip mixing matrix in compressed sparse row (CSR) format.
 
-    The rows have K entries in total. All other clients keep their model.
+    It has one row for each of the M clients that average models in a round. All other clients keep their model. Each of
+    the K entries stands for one model that a client includes in its average.
 
     Attributes
     ----------
     clients : (M,) the ascending ids of the clients that average models.
-    starts : (M + 1,) row k has the entries from starts[k] up to starts[k + 1].
+    starts : (M + 1,) the row offsets. Row k has the entries from starts[k] up to starts[k + 1].
     senders, sent : (K,) each model's sender and the round in which it was sent, ascending within a row. A client's own
         model counts as sent in this round.
     weights : (K,) the mixing weights, summing to 1 in each row.
@@ -60,7 +61,7 @@ class SparseMixingMatrix:
 
     @property
     def receivers(self) -> Ids:
-        """The receiving client of each nonzero entry of the mixing matrix."""
+        """For each nonzero entry of the gossip mixing matrix, the id of the client that receives the model."""
         return np.repeat(self.clients, np.diff(self.starts))
 
     def select_rows(self, chosen: npt.NDArray[np.bool_]) -> SparseMixingMatrix:
@@ -135,11 +136,11 @@ def build_mixing_matrix(
 
 
 def _add_variance_correction_weights(rows: SparseMixingMatrix, target: VarianceTarget) -> SparseMixingMatrix:
-    """Return the gossip mixing matrix with the weights that variance correction needs.
+    """Return the gossip mixing matrix with the additional weights that variance correction needs.
 
-    Averaging models shrinks the variance of their parameters, so each client rescales its average to a target variance.
-    The weights select this target: the variance of the client's own model, or the weighted mean of its neighbors'
-    variances.
+    Averaging models shrinks the variance of their parameters. Variance correction rescales each client's averaged model
+    to a target variance, which is a weighted mean of the input models' variances. This function computes the weights of
+    that mean. They select either the client's own model or its neighbors' models.
     """
     is_own = rows.receivers == rows.senders
     if target == "self":
@@ -154,11 +155,13 @@ def _add_variance_correction_weights(rows: SparseMixingMatrix, target: VarianceT
 
 
 def compute_spectral_gap(window: Sequence[SparseMixingMatrix], num_clients: int) -> float:
-    """Return the spectral gap per round, 1 - |lambda_2|^(1/T), of the product of T mixing matrices.
+    """Return the spectral gap of gossip over T rounds, which measures how fast the clients reach consensus.
 
-    The gap measures how fast gossip reaches consensus. `window` holds the matrices of T rounds. lambda_2 is the
-    product's eigenvalue with the second largest absolute value. If all T matrices are equal, the result is the gap of
-    that matrix. The gap is 0 if `window` is empty or the graph is disconnected.
+    The argument `window` holds the T mixing matrices. Let lambda_2 be the eigenvalue of their product with the second
+    largest absolute value. The gap per round is then 1 - |lambda_2|^(1/T).
+
+    If all T matrices are equal, the result is the usual spectral gap of that matrix. The gap is 0 if there are no
+    matrices or the graph is disconnected.
     """
     if not window or num_clients < 2:
         return 0.0 if num_clients > 1 else 1.0

@@ -27,9 +27,10 @@ class Hinge(StalenessWeight):
     """The threshold: the largest staleness that has the weight 1."""
 
     def compute(self, staleness: Ids, scale: Vector | float = 1.0) -> Vector:
-        """Return each update's weight: 1 up to the staleness threshold, and decreasing above it.
+        """Return each update's weight: 1 up to a staleness threshold, and decreasing above it.
 
-        The threshold is b * `scale`, where `scale` is one number or one number per update.
+        The threshold is the option `b` multiplied by the argument `scale`, which is one number or one number per
+        update.
         """
         weights: Vector = 1.0 / (self.a * np.maximum(staleness - self.b * scale, 0.0) + 1.0)
         return weights

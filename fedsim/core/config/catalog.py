@@ -12,16 +12,16 @@ from typing import Any
 
 
 def discover_config_classes(package: str, path: Iterable[str], key: str) -> dict[str, type[Any]]:
-    """Return a package's config classes by name.
+    """Find the config classes in a package's modules, and return a dict from scenario name to class.
 
-    A config class is a dataclass whose field `key` defaults to the name of its module. For example,
-    `strategies/fedau.py` defines a dataclass with `name: Literal["fedau"] = "fedau"`. A hyphen in the name matches an
-    underscore in the file name. Other modules and subpackages are skipped.
+    For example, `strategies/fedau.py` defines a dataclass with the field `name: Literal["fedau"] = "fedau"`, so the
+    result maps `fedau` to that class. A dataclass is found only if this default value equals the name of its module. A
+    hyphen in the value matches an underscore in the module name. Subpackages are not searched.
 
     Parameters
     ----------
     package, path : the package's `__name__` and `__path__`.
-    key : the field that holds the name.
+    key : the dataclass field that holds the scenario name, such as `name` or `kind`.
     """
     classes: dict[str, type[Any]] = {}
     for module in iter_modules(path):
@@ -36,11 +36,12 @@ def discover_config_classes(package: str, path: Iterable[str], key: str) -> dict
 
 
 def create_lazy_catalog(package: str, key: str) -> Callable[[], Mapping[str, type[Any]]]:
-    """Return a function that lists a package's config classes by name, and imports the package only when called.
+    """Return a function that imports a package when it is first called, and returns the package's config classes.
 
-    The delayed import avoids a circular import. For example, the base class of strategies in `fedsim.core` can offer
-    the drift corrections as an option, although their package imports `fedsim.core`.
+    The import is delayed to avoid circular imports.
     """
+    # For example, the base class of strategies in `fedsim.core` offers the drift corrections as an option, although
+    # their package imports `fedsim.core`.
 
     @cache
     def catalogue() -> Mapping[str, type[Any]]:

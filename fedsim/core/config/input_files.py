@@ -38,9 +38,10 @@ DOWNLOAD_PREFIX = "downloaded:"
 
 @dataclass(frozen=True)
 class InputPathMarker:
-    """A type annotation that marks a string field of a config as the path of an input file.
+    """A type annotation that marks a string field of a config class as the path of an input file.
 
-    With `or_name=True`, the field may hold a plain name instead of a path. Such a name is not treated as a file.
+    With `or_name=True`, the field accepts either a path or a plain name. fedsim does not look for a file if the value
+    is a plain name.
     """
 
     or_name: bool = False
@@ -70,8 +71,9 @@ class InputFile:
 class HashedInputFile:
     """An input file of a run, with the SHA-256 hash of its content.
 
-    `signature` holds the file's size and timestamps, which show whether it must be hashed again. It is None if the file
-    changed too recently to trust them.
+    The attribute `signature` records the file's size and timestamps. While these stay the same, fedsim does not hash
+    the file again. `signature` is None for a file that was modified just before hashing, because a second quick change
+    might leave the timestamps the same.
     """
 
     key: tuple[str, ...]
@@ -85,7 +87,7 @@ class HashedInputFile:
 
     @property
     def is_folder(self) -> bool:
-        """Whether this input is a whole folder rather than a single file."""
+        """Whether this input of a run, such as a dataset, is a whole folder rather than a single file."""
         return self.role.endswith(FOLDER_SUFFIX)
 
     @property
@@ -102,9 +104,10 @@ _transfer: ContextVar[tuple[str, str] | None] = ContextVar("sent", default=None)
 
 @contextmanager
 def using_transferred_files(root: str | os.PathLike[str], home: str) -> Iterator[None]:
-    """Inside this block, read input files from the copies that another machine sent.
+    """Return a context manager in which a run's input files are read from copies that another machine sent.
 
-    The copies are under `root`, at their original paths. `home` is the home folder on the sending machine.
+    A file with the original path `/data/a.csv` is read from `<root>/data/a.csv`. The argument `home` is the home folder
+    on the sending machine.
     """
     token = _transfer.set((os.fspath(root), home))
     try:
@@ -165,7 +168,12 @@ def iterate_input_files(
 ) -> Iterator[InputFile]:
     """Yield every input file, such as a dataset, that a scenario section or its subsections refer to.
 
-    Relative paths start at `folder`. `key` is the section's scenario key, and `annotation` is its declared type.
+    Parameters
+    ----------
+    config : the scenario section to search.
+    folder : the folder against which relative paths are resolved.
+    key : the location of the section in the scenario, such as `("data",)`.
+    annotation : the declared type of the section.
     """
     if is_dataclass(config) and not isinstance(config, type):
         listed: Mapping[str, Mapping[str, Path]] = config.inputs(folder) if hasattr(config, "inputs") else {}
@@ -237,8 +245,8 @@ def _type_may_hold_input_paths(annotation: Any) -> bool:
 def hash_input_file(file: InputFile, known: Sequence[HashedInputFile] = ()) -> HashedInputFile:
     """Hash the content of an input file or folder.
 
-    `known` lists files that were hashed before. If the file's size and timestamps have not changed since then, or since
-    an earlier call, the earlier hash is reused.
+    An earlier hash is reused if the file's size and timestamps have not changed. Earlier hashes come from previous
+    calls of this function, and from the already hashed files in the argument `known`.
 
     Raises
     ------

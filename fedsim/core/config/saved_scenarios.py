@@ -12,10 +12,11 @@ _old_release: ContextVar[bool] = ContextVar("old_release", default=False)
 
 @contextmanager
 def loading_saved_scenario(*, old_release: bool = False) -> Iterator[None]:
-    """Enter a context for loading an existing run's saved scenario, without validation rules added since then.
+    """Return a context manager for loading the scenario that an existing run saved.
 
-    This keeps old runs readable after an upgrade of fedsim. Set `old_release` if the run started in release 0.1 or 0.2;
-    its input files are then parsed as that release parsed them.
+    Inside the context, fedsim skips the validation checks that newer releases added, so that old runs stay readable.
+    Pass `old_release=True` for a run that was started by fedsim 0.1 or 0.2. The run's input files are then parsed in
+    the same way as in that release.
     """
     token, old_token = _accepted.set(True), _old_release.set(old_release or _old_release.get())
     try:

@@ -20,8 +20,11 @@ keep their identity. The default must give the behavior that the class had witho
 def serialize_config_value(value: Any, *, later: bool = True, preset: bool = True) -> Any:
     """Convert a config object to nested dicts, lists and scalars, for saving it as JSON or YAML.
 
-    With `later=False`, an option that a newer release introduced is omitted while it has its default value. With
-    `preset=False`, an option is omitted if its value equals that of the selected preset (a named set of values).
+    Parameters
+    ----------
+    value : the config object, or any value inside one.
+    later : if False, omit options that were added in a later release of fedsim and still have their default value.
+    preset : if False, omit options that equal the selected preset, a named set of values such as a paper's settings.
     """
     if is_dataclass(value) and not isinstance(value, type):
         fields_by_name = {f.name: f for f in fields(value)}

@@ -15,16 +15,15 @@ from typing import Any, get_args
 class TaggedConfigUnion:
     """A type annotation for a scenario section that can be one of several config classes.
 
-    One key of the section selects the class, as `kind` does in `schedule: {kind: cosine}`. `key` is that key's name.
+    For example, in `schedule: {kind: cosine}`, the value of `kind` selects the class. The attribute `key` holds the
+    name of this selecting field.
     """
 
     key: str
 
     def get_scenario_name_of_class(self, cls: type) -> str:
-        """Return the name that selects a config class in a scenario, such as `cosine` in `kind: cosine`.
-
-        The name is the default value of the class's field `key`.
-        """
+        """Return the name that selects a config class in a scenario, such as `cosine` in `kind: cosine`."""
+        # The name is the default value of the selecting field, which is `kind` in this example.
         tag = next(f.default for f in fields(cls) if f.name == self.key)
         assert isinstance(tag, str), f"{cls.__name__}.{self.key} needs a default"
         return tag
@@ -44,15 +43,16 @@ class TaggedConfigUnion:
 
 @dataclass(frozen=True)
 class OneOf(TaggedConfigUnion):
-    """A type annotation for a config field whose value is chosen by name from a catalog, such as a strategy.
+    """A type annotation for a scenario section that selects a config class by its name, such as `strategy:`.
 
-    `key` is the scenario key that holds the name.
+    In `strategy: {name: fedavg}`, the field `name` selects the class. The attribute `key` holds the name of this field.
+    A scenario may also use the short form `strategy: fedavg`.
 
-    The catalog maps names to config classes. It is read on demand, because it can grow and configs can be nested. If
-    `extension_point` is set, the field also accepts a plugin: `./file.py:Name`, `package.module:Name`, or a name
-    registered by an installed package. A scenario may give just the name: `strategy: fedavg` is short for `strategy:
-    {name: fedavg}`.
+    If the attribute `extension_point` is set, the section also accepts a plugin: `./file.py:Name`,
+    `package.module:Name`, or a name registered by an installed package.
     """
+
+    # The catalog, which maps names to config classes, is read on demand, because it can grow and configs can be nested.
 
     get_catalog: Callable[[], Mapping[str, type]]
     extension_point: object = None
@@ -61,5 +61,5 @@ class OneOf(TaggedConfigUnion):
     """Expands a shorthand that also sets options, such as `top_5`, to a mapping."""
 
     def get_config_classes(self, union: Any) -> dict[str, type]:
-        """Return the built-in config classes that a scenario key accepts, such as all strategies, by name."""
+        """Return a dict from name to class of the built-in choices for a scenario section, such as all strategies."""
         return dict(self.get_catalog())
