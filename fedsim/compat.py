@@ -333,9 +333,9 @@ def combination(self: Any, state: Any, cohort: Any) -> Any:
     if weights is None and self.stores_updates:
         raise TypeError(
             "`combination` needs the client weights, but the rule's state contains no Population; "
-            "pass the weights to fedsim.core.coefficients.compute_coefficients instead"
+            "pass the weights to fedsim.core.update_coefficients.compute_client_update_coefficients instead"
         )
-    return resolve("fedsim.core.coefficients:compute_coefficients")(self, state, cohort, weights)
+    return resolve("fedsim.core.update_coefficients:compute_client_update_coefficients")(self, state, cohort, weights)
 
 
 def _walk_nested_fields(state: Any) -> Iterator[Any]:

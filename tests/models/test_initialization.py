@@ -135,7 +135,7 @@ def test_a_point_starts_at_init() -> None:
     assert Point(init=((1.0, 2.0), (3.0, 4.0))).create_initial_parameters(layout, 1, 1).tolist() == [3.0, 4.0]
 
 
-@pytest.mark.parametrize(("numbers", "message"), [((), "for gossip"), ((2,), "model.init: node 2 ")])
+@pytest.mark.parametrize(("numbers", "message"), [((), "model.init: .*gossip"), ((2,), "model.init: client 2 ")])
 def test_per_node_init_requires_a_listed_node(numbers: tuple[int, ...], message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
         Point(init=((1.0,), (3.0,))).create_initial_parameters(Layout(("point",), ((1,),)), 1, *numbers)
