@@ -256,7 +256,7 @@ class _UserTrainingAdapter:
         values = _convert_to_numpy_array(returned)
         if values is None or values.ndim != 1 or not callable(getattr(self._user_object, "restore", None)):
             raise PluginError(
-                f"{self._location}: to send scalars instead of an update, return them as a 1-D array, and "
+                f"{self._location}: returned `scalars` that fedsim cannot decode; return them as a 1-D array, and "
                 "define a `restore` method that rebuilds the update from them"
             )
         sent = values.astype(np.float32)

@@ -300,7 +300,9 @@ def build_plugin_config(
         get_type_hints(cls, include_extras=True)
     except (TypeError, NameError, AttributeError, ValueError) as error:
         raise build_invalid_plugin_error(
-            extension_point, plugin_ref, f"has options that cannot be read: {format_error(error)}"
+            extension_point,
+            plugin_ref,
+            f"has parameters whose names or annotations are not usable as options: {format_error(error)}",
         ) from error
     return cls
 

@@ -113,7 +113,7 @@ def _parse_axis_range(option: str, key: str, text: str, count: int) -> PhaseDiag
 
 
 def restore_fractional_axis_values(axis: PhaseDiagramAxis, scenario: Scenario) -> PhaseDiagramAxis:
-    """Undo the rounding of a hyperparameter's values on a grid axis, if the hyperparameter accepts fractions.
+    """Return a phase map's axis with fractional values, such as 0, 0.5 and 1, if its hyperparameter accepts them.
 
     A range with integer ends, such as `0..1`, is first rounded to integers, because the hyperparameter's type is not
     yet known when the command line is parsed.

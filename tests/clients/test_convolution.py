@@ -79,9 +79,8 @@ def compare_evaluation(model, trainer, data):
 def test_built_in_chains_agree_with_the_sequential_kernel(model, shape, forms, monkeypatch):
     data = ragged(shape, COUNTS)
     trainer = compare(model, "convolution", data=data)
-    assert {
-        name for layer in trainer.kernel_choice.chain.layers if (name := type(layer).__name__).endswith("Convolution")
-    } == forms
+    names = {type(layer).__name__ for layer in trainer.kernel_choice.chain.layers}
+    assert names & {"Convolution", "PooledConvolution", "WindowConvolution"} == forms
     monkeypatch.setattr(convolution, "EVALUATION_PASS_SIZE", 4)
     compare_evaluation(model, trainer, data)
 

@@ -37,7 +37,7 @@ def pack_dict_inputs(data: Any, columns: ColumnNames) -> tuple[Any, InputFields 
 
     Raises
     ------
-    InvalidPluginError : the arrays do not hold numbers or do not belong together.
+    InvalidPluginError : the arrays are not numeric, or their names or shapes are inconsistent.
     """
     parts: list[Part] = []
 

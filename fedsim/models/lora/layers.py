@@ -45,8 +45,9 @@ def add_adapters(module: nn.Module, lora: Lora, head: Collection[str] = ()) -> L
 
     Examples
     --------
-    >>> module = nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 2))  # doctest: +SKIP
-    >>> add_adapters(module, Lora(rank=1, targets=("0",)), head=["1"])  # doctest: +SKIP
+    >>> module = nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 2))
+    >>> add_adapters(module, Lora(rank=1, targets=("0",)), head=["1"]).r
+    1
     """
     try:
         from peft import LoraConfig, inject_adapter_in_model
