@@ -679,7 +679,7 @@ def _build_rounds_to_target_table(comparison: Comparison) -> TextTable:
     assert comparison.target is not None, "the comparison has no target"
     target, rows = comparison.target, []
     sign = "at least" if higher_is_better(target.metric) else "at most"
-    remarks = "; 95 % of the way to the best mean" if target.chosen else ""
+    remarks = "; 95 % of the best strategy's improvement" if target.chosen else ""
     for label in comparison.labels:
         reached = comparison.rounds_to_target[label]
         count = sum(not run.censored for run in reached)

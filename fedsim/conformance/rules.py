@@ -86,9 +86,11 @@ def check_fixed_state_keys(rule: Rule) -> Verdict:
     for simulated in states:
         if _list_state_dtypes(simulated) != first:
             other = sorted(set(_list_state_dtypes(simulated).items()) ^ set(first.items()))
-            return Verdict(
-                "fixed keys", holds=False, observed=f"after round {simulated.round}, these arrays changed: {other}"
+            observed = (
+                f"after round {simulated.round}, the state gained or lost these arrays: {other}; "
+                "let `start` return every array that `step` returns, for example as zeros"
             )
+            return Verdict("fixed keys", holds=False, observed=observed)
     return Verdict("fixed keys", holds=True, observed=f"{len(first)} arrays")
 
 

@@ -90,9 +90,9 @@ class ReproducibilityCheckResult:
             return "\n".join(["nothing was trained again, because the run's input files changed", *self.differences])
         where = f"{rounds} round{'s' if rounds > 1 else ''} from {self.first} to {self.last}"
         if self.differences:
-            lines = [f"{where} {self.method}: {len(self.differences)} differ", *self.differences]
+            lines = [f"{where} ({self.method}): {len(self.differences)} differ", *self.differences]
         else:
-            lines = [f"{where} {self.method}: equal in {', '.join(self.compared)}"]
+            lines = [f"{where} ({self.method}): equal in {', '.join(self.compared)}"]
         return "\n".join([*lines, self.remark] if self.remark else lines)
 
 

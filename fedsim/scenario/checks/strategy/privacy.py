@@ -129,8 +129,8 @@ def _check_client_sampling_for_privacy(strategy: Any, participation: Any) -> Ite
             yield f"{supported}; in this scenario, the probabilities differ"
         elif by_participants:
             yield (
-                "needs `normalise: population` with bernoulli participation, because `normalise: participants` "
-                "divides by the cohort size, which the noise does not protect"
+                "needs `normalise: population` or `inverse_probability` with bernoulli participation, because "
+                "`normalise: participants` divides by the cohort size, which the noise does not protect"
             )
     elif kind is Uniform and by_participants and strategy.weights != "uniform":
         yield (
