@@ -133,10 +133,27 @@ def _explain_why_model_cannot_batch(module: nn.Module) -> str | None:
     """Return why a module cannot be trained for several clients at once, such as tied weights, or None if it can."""
     if groups := find_tensors_sharing_memory(module):
         return f"{' and '.join(name for name, _ in groups[0][:3])} share memory"
+    if attribute := _find_attribute_viewing_a_parameter(module):
+        return f"the attribute {attribute} shares memory with a parameter"
     if isinstance(module, torch.jit.ScriptModule):
         return "torch.func does not support TorchScript modules"
     if has_dynamic_padding(module):
         return "the model removes the padding from each batch"
+    return None
+
+
+def _find_attribute_viewing_a_parameter(module: nn.Module) -> str | None:
+    """Return the name of a plain tensor attribute that shares memory with a trainable parameter, or None."""
+    # A batched kernel would keep reading the initial weights through it. Comparing gradients can miss a small effect.
+    addresses = {weight.untyped_storage().data_ptr() for weight in list_trainable_parameters(module) if weight.numel()}
+    for prefix, part in module.named_modules():
+        for name, value in vars(part).items():
+            if (
+                type(value) is Tensor
+                and value.layout == torch.strided
+                and value.untyped_storage().data_ptr() in addresses
+            ):
+                return f"{prefix}.{name}".lstrip(".")
     return None
 
 

@@ -255,7 +255,7 @@ def test_each_construct_trains_as_in_a_plain_loop(construct: Construct, caplog: 
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-@pytest.mark.parametrize("seed", full_except(range(200), 0, 1, 2, 3))
+@pytest.mark.parametrize("seed", full_except(range(200), 0, 1, 2, 3, 31))
 def test_random_modules_train_as_in_a_plain_loop(seed: int) -> None:
     stream = random.Random(seed)
     # Most constructs force the sequential kernel, so half of the modules use only those that can be batched.

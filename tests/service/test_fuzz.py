@@ -33,7 +33,7 @@ OPERATIONS = [
 
 WITHOUT_INVALID_INPUTS = {
     "GET /api/runs/{run}", "GET /api/runs/{run}/rounds.csv", "GET /api/runs/{run}/scenario", "GET /healthz",
-    "GET /metrics",
+    "GET /metrics", "GET /api/runs/{run}/client-scores",
 }  # fmt: skip
 """These operations take no input or accept any text, so no request can violate their schema."""
 VALID, INVALID = schemathesis.GenerationMode.POSITIVE, schemathesis.GenerationMode.NEGATIVE
