@@ -464,6 +464,7 @@ class Trainer:
     def _create_plain_trainer(self, work: LocalTrainingConfig) -> Trainer:
         untuned = self.kernel_choice.kernel not in TUNED_KERNELS
         work = replace(work, began_in_old_release=self.work.began_in_old_release, untuned_convolutions=untuned)
+        work = replace(work, earlier_kernels=self.work.earlier_kernels)
         if self._device.type == "cuda":  # these lanes must fit into the host's share of the GPU too
             work = replace(work, lane_bytes=self.work.lane_bytes)
         # The exact objective has no gradient noise.

@@ -126,6 +126,8 @@ class LocalTrainingConfig:
     """
     untuned_convolutions: bool = field(default=False, compare=False, repr=False, metadata={"internal": True})
     """Whether `TUNED_KERNELS` are ruled out, because the run began with another kernel."""
+    earlier_kernels: bool = field(default=False, repr=False, metadata={"internal": True})
+    """Whether the run began under earlier rules for choosing kernels. It keeps them, and thus its rounding."""
     began_in_old_release: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether release 0.1 or 0.2 began the run. Its lanes and evaluation batches then keep their sizes."""
     head_by_declaration: bool = field(default=False, repr=False, metadata={"internal": True})

@@ -55,7 +55,7 @@ def read_result(run):
 def write_metadata_without_kernel(folder, *arguments):
     write_run_metadata(folder, *arguments)
     note = json.loads((folder / ".run.json").read_text())
-    del note["cpu_kernel"]
+    del note["cpu_kernel"], note["kernel_rules"]
     (folder / ".run.json").write_text(json.dumps(note))
 
 

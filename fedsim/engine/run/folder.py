@@ -294,6 +294,8 @@ def _upgrade_run_metadata_from_format_1(metadata: dict[str, Any]) -> dict[str, A
 
 # Format 3 has the keys of format 2. It marks the runs that read their inputs as release 0.4 does.
 RUN_FORMAT = VersionedFormat("run folder", (_upgrade_run_metadata_from_format_1, dict))
+KERNEL_RULES = 2
+"""The version of the rules that choose a model's kernel and lane size. A run keeps the rules with which it began."""
 METADATA_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
 """The exceptions that reading a run's metadata file (.run.json) raises if the file is missing or damaged."""
 
@@ -325,9 +327,10 @@ def write_run_metadata(
     home : if the run executes on another machine, the path to which its folder will be copied.
     kernel : the name of the implementation of local training that the run uses on a CPU.
     """
-    first_format = RUN_FORMAT.version
+    first_format, kernel_rules = RUN_FORMAT.version, KERNEL_RULES
     with suppress(*METADATA_ERRORS):
-        first_format = RunMetadata.read(folder).first_format
+        began = RunMetadata.read(folder)
+        first_format, kernel_rules = began.first_format, began.kernel_rules
     metadata = {
         KEY: RUN_FORMAT.version,
         "first_format": first_format,
@@ -337,6 +340,7 @@ def write_run_metadata(
         "scenario": to_mapping(scenario),
         "scenario_hash": hash,
         "cpu_kernel": kernel,
+        "kernel_rules": kernel_rules,
         **({} if frozen is None else {"frozen_weights": asdict(frozen)}),
         "inputs": [asdict(i) for i in inputs],
     }
@@ -356,6 +360,7 @@ class RunMetadata:
     folder : where the run folder was when the file was written, if that is known.
     frozen : the hash of the model's frozen weights. None if there are none, or if release 0.1 or 0.2 wrote the file.
     kernel : the implementation of local training that the run uses on a CPU. None if it was not recorded.
+    kernel_rules : the version of the rules for choosing kernels when the run began.
     """
 
     run: str
@@ -366,6 +371,7 @@ class RunMetadata:
     folder: str | None = None
     frozen: FrozenWeightsHash | None = None
     kernel: str | None = None
+    kernel_rules: int = KERNEL_RULES
 
     @classmethod
     def read(cls, folder: Path) -> RunMetadata:
@@ -392,6 +398,7 @@ class RunMetadata:
             None if run_folder is None else str(run_folder),
             None if frozen is None else FrozenWeightsHash(str(frozen["sha256"]), str(frozen["built_with"])),
             metadata.get("cpu_kernel"),
+            int(metadata.get("kernel_rules", 1)),
         )
 
     def describe_bug_fixes_since_run(self, scenario: Scenario) -> list[str]:
@@ -484,9 +491,11 @@ def read_previous_run(folder: Path) -> PreviousRun:
     current, *earlier = list_current_and_legacy_hashes(now, inputs)
     # A run and its checkpoints keep the hash with which the run began. Only release 0.1 did not record it.
     stored = metadata.scenario_hash or earlier[-1]
+    earlier_kernels = metadata.kernel_rules < KERNEL_RULES
+    untuned = earlier_kernels and metadata.kernel not in TUNED_KERNELS
     return PreviousRun(
         metadata.run,
-        replace(now, client=replace(now.client, untuned_convolutions=metadata.kernel not in TUNED_KERNELS)),
+        replace(now, client=replace(now.client, untuned_convolutions=untuned, earlier_kernels=earlier_kernels)),
         stored if stored in earlier else current,
         before.rounds,
         inputs,
