@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -64,11 +65,12 @@ from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
 from fedsim.models.modules.building import build_model, build_parameter_layout, flatten_module_to_vector
 from fedsim.models.modules.fisher_information import compute_fisher_information
-from fedsim.models.modules.flops import count_forward_flops, estimate_pretrained_flops
+from fedsim.models.modules.flops import Flops, count_flops, estimate_pretrained_flops
 from fedsim.models.modules.frozen_weight_hash import compute_frozen_weights_sha256
 from fedsim.models.modules.gradient_checkpointing import enable_gradient_checkpointing
 from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
 from fedsim.models.modules.tied_weights import move_module_to_device
+from fedsim.models.modules.trial_run import trial_run
 from fedsim.privacy.clipping import clip_update_norms
 from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error
 from fedsim.task import Loss, choose_default_loss
@@ -207,10 +209,13 @@ class Trainer:
 
     def find_feature_shape(self, layer: str | None) -> tuple[int, ...]:
         """Return the shape of one example's features. Raise ValueError if the model has none."""
-        rows = self._data.rows(np.array([self._counts.argmax()]), np.zeros((1, 2), np.int64))
-        x = torch.tensor(rows.x[0], device=next(self.module.parameters()).device)
+        x = self._read_two_inputs(self.module)
         with random_generators.restoring_generators(self._device):
             return tuple(compute_features(self.module, x, layer).shape[1:])
+
+    def _read_two_inputs(self, module: torch.nn.Module) -> torch.Tensor:
+        rows = self._data.rows(np.array([self._counts.argmax()]), np.zeros((1, 2), np.int64))
+        return torch.tensor(rows.x[0], device=next(module.parameters()).device)
 
     def _select_kernel(self) -> KernelChoice:
         """Choose how to run local training. A custom model or loss is first tested on a few examples."""
@@ -395,14 +400,32 @@ class Trainer:
 
     @property
     def flops_per_example(self) -> float:
-        """The estimated FLOPs of the forward pass for one example. For a custom module, this is 2 per parameter."""
-        if self._config.training_kernel_name == "sequential":
-            fields = find_input_fields(self._data)
-            shape = self._data.input_shape if fields is None else fields.fields[0].shape
-            return estimate_pretrained_flops(self.module, shape[0] if len(shape) == 1 else None)
-        if self._config.is_custom_module or self._config.training_kernel_name == "quadratic":
-            return 2.0 * self.layout.size
-        return count_forward_flops(self.create_module(), self._data.input_shape, tokens=self._tokens)
+        """The FLOPs of the forward pass for one example."""
+        return self.flops.forward
+
+    @property
+    def training_flops_per_example(self) -> float:
+        """The FLOPs of the forward and the backward pass for one example."""
+        return self.flops.forward + self.flops.backward
+
+    @cached_property
+    def flops(self) -> Flops:
+        """The operations for one example. They decide where work runs, and never affect a result."""
+        config, data = self._config, self._data
+        if config.training_kernel_name == "sequential":
+            fields = find_input_fields(data)
+            shape = data.input_shape if fields is None else fields.fields[0].shape
+            forward = estimate_pretrained_flops(self.module, shape[0] if len(shape) == 1 else None)
+            return Flops(forward, 2 * forward)
+        guess = Flops(2.0 * self.layout.size, 4.0 * self.layout.size)
+        if config.training_kernel_name == "quadratic":
+            return guess
+        module = self.module if config.is_custom_module else self.create_module()
+        # Custom training may call the module in a way of its own, or bring its own data.
+        with suppress(Exception), trial_run(module, self._device):
+            counted = count_flops(module, self._read_two_inputs(module))
+            return counted if counted.forward else guess
+        return guess
 
     def get_learning_rate(self, round: int) -> float:
         """Return the learning rate of a round's first local step."""

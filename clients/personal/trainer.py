@@ -161,11 +161,6 @@ class PersonalTrainer(Trainer, MultiPhaseTrainingKernel):
         return self.full_model_trainer.to_state_dict(self.build_full_model(params))
 
     @property
-    def flops_per_example(self) -> float:
-        """The FLOPs of the forward pass for one example, including the private layers."""
-        return self.full_model_trainer.flops_per_example
-
-    @property
     def personal_tensor_names(self) -> tuple[str, ...]:
         """The names of the tensors in which a client's personalized model can differ from the server's model."""
         layout = self.segments.full_layout

@@ -78,8 +78,7 @@ def estimate_training_seconds(experiment: Experiment) -> float:
     speed = PRETRAINED_FLOPS if isinstance(scenario.model, HuggingFace) else CORE_FLOPS
     seconds_per_client = (
         steps * UNBATCHED_STEP_OVERHEAD_S.get(experiment.trainer.kernel_choice.kernel, BATCHED_STEP_OVERHEAD_S)
-        # One forward pass, and a backward pass that costs about twice as much.
-        + examples * 3 * experiment.trainer.flops_per_example / speed
+        + examples * experiment.trainer.training_flops_per_example / speed
     )
     app_overhead_s = 0.0 if scenario.client.app is None else CLIENT_APP_OVERHEAD_S
     return float(scenario.rounds * (share * (seconds_per_client + app_overhead_s)).sum())
