@@ -20,7 +20,16 @@ from annotated_types import Ge, Le
 
 from fedsim.attacks.hooks import Attacker as Attacker
 from fedsim.attacks.hooks import RunAttack
-from fedsim.core import ClientData, ClientHooks, ClientSetup, EnvironmentInfo, ServerContext, rng
+from fedsim.core import (
+    ClientData,
+    ClientHooks,
+    ClientSetup,
+    EnvironmentInfo,
+    EvaluationHook,
+    Examples,
+    ServerContext,
+    rng,
+)
 from fedsim.core.attackers import Attackers
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.row_blocks import RowMatrix
@@ -140,3 +149,15 @@ def _mark_attackers(clients: tuple[int, ...] | None, share: float, who: str, num
     mask[order[: round(share * num_clients)] if clients is None else list(clients)] = True
     mask.setflags(write=False)
     return mask
+
+
+@dataclass(frozen=True, eq=False)
+class ReportAttack(EvaluationHook):
+    """The evaluation hook that reports an attack's own metrics."""
+
+    attack: Attack
+    data: ClientData
+
+    def evaluate(self, server: ServerContext, test: Examples | None) -> Mapping[str, float]:
+        """Call `Attack.evaluate`."""
+        return self.attack.evaluate(server, self.data)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from flwr.app import RecordDict
 
+from fedsim.attacks.base import ReportAttack
 from fedsim.backends import flower_records
 from fedsim.backends.host import HostSettings
 from fedsim.clients import gpu, reproducible_numerics
@@ -194,8 +195,9 @@ class Experiment:
         """The hooks that add metrics to each evaluation."""
         domains = self.data.domains if isinstance(self.data, Partitioned) else None
         built_in = () if domains is None else (ReportDomains(domains=domains),)
+        attack = () if self.scenario.attack is None else (ReportAttack(self.scenario.attack, self.data),)
         # The scenario's hooks come first, because an error names a hook by its position.
-        return *self.scenario.evaluate.hooks, *built_in
+        return *self.scenario.evaluate.hooks, *built_in, *attack
 
     @cached_property
     def privacy_ledger(self) -> Ledger | None:

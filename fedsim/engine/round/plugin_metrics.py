@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from fedsim.attacks.base import ReportAttack
 from fedsim.core import EvaluationHook, Examples, ServerContext
 from fedsim.metrics.registry import METRICS, accept_metric_names, is_custom_metric
 from fedsim.metrics.rounds_csv import RoundsCsvWriter
@@ -46,5 +47,8 @@ class PluginMetrics:
             reported = hook.evaluate(server, test)
             if isinstance(hook, PluginConfig):
                 self.accept(reported, f"evaluate.hooks.{number} ({hook.plugin_ref.location})")
+            elif isinstance(hook, ReportAttack) and isinstance(hook.attack, PluginConfig):
+                undeclared = reported.keys() - hook.attack.reported_metrics
+                self.accept({name: reported[name] for name in undeclared}, "the attack")
             metrics |= reported
         return metrics

@@ -16,7 +16,6 @@ import numpy.typing as npt
 from fedsim.backends.grid import CollectedReplies, RoundWork
 from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.contracts import SUMMED_DIAGNOSTICS, Parameters, RuleState, Vector
-from fedsim.core.server_context import ServerContext
 from fedsim.core.state_serialization import SAVED_AS
 from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import EvaluationOnWorkers
@@ -32,7 +31,6 @@ from fedsim.metrics.metric import Round
 from fedsim.metrics.registry import is_custom_metric
 from fedsim.participation.buffered.simulator import AsyncParticipationSimulator
 from fedsim.participation.buffered.statistics import summarize_staleness
-from fedsim.plugins.extension_point import PluginConfig
 from fedsim.server.base import RoundResult, ServerState, ServerStrategy
 from fedsim.server.collusion import add_common_row
 from fedsim.server.probe import BiasVarianceProbe
@@ -70,6 +68,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
     prober: BiasVarianceProbe | None = None
     _rule_metrics: Mapping[str, float] = field(default_factory=dict)
     _evaluations: list[tuple[int, Future[EvaluationResult], Mapping[str, float]]] = field(default_factory=list)
+    _last_evaluation_end: float = field(default_factory=perf_counter)
 
     def create_initial_progress(self) -> TrainingState:
         """Return the state before round 1, with a newly initialized global model."""
@@ -266,15 +265,6 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
     def _personal_evaluation(self) -> PersonalEvaluation:
         return PersonalEvaluation(self.experiment, self.grid)
 
-    def _measure_attack(self, server: ServerContext) -> dict[str, float]:
-        attack = self.experiment.scenario.attack
-        metrics = {} if attack is None else dict(attack.evaluate(server, self.experiment.data))
-        if attack is not None and issubclass(type(attack), PluginConfig):
-            self._plugin_metrics.accept(
-                {name: metrics[name] for name in metrics.keys() - attack.reported_metrics}, "the attack"
-            )
-        return metrics
-
     def evaluate(self, round: int) -> None:
         """Evaluate the server's models after a round: on the workers, in a background thread, or in this thread."""
         # The models are taken now, because the next round changes the state while the thread evaluates.
@@ -289,11 +279,10 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         can_overlap = (
             self.evaluation_executor is not None and 0 < round < scenario.rounds and not self._can_evaluation_stop_run
         )
-        run = (
-            self._host_evaluation.run
-            if self._host_evaluation.should_evaluate_on_hosts(can_overlap=can_overlap)
-            else None
-        )
+        # The rounds up to the next evaluation will take about as long as those since the last one.
+        background_s = perf_counter() - self._last_evaluation_end if can_overlap else 0.0
+        hosts = self._host_evaluation
+        run = hosts.run if hosts.should_evaluate_on_hosts(background_s) else None
 
         if round == 0:
             self._personal_evaluation.warn_about_missing_test_examples()
@@ -304,7 +293,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         from_nodes = self._personal_evaluation.collect_scores(shared_models, round, self.progress.server)
         server = self.experiment.create_server_context(round, self.progress.server.params)
         from_hooks = self._plugin_metrics.run_hooks(self.experiment.evaluation_hooks, server, self.experiment.data.test)
-        from_hooks |= self._measure_attack(server) | summarize_robustness(self.progress.totals, population, round)
+        from_hooks |= summarize_robustness(self.progress.totals, population, round)
         from_hooks |= self.selection.summarize()
         from_rule = {name: value for name, value in self._rule_metrics.items() if is_custom_metric(name)}
         personal_seconds = perf_counter() - personal_start
@@ -315,20 +304,19 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
             if per_client is not None:
                 statistics, scores = per_client.evaluate(models, round, run, last_rounds, from_nodes)
                 metrics, vectors = metrics | statistics, scores.to_named_arrays()
-            return (
-                metrics | from_hooks,
-                personal_seconds + perf_counter() - start,
-                vectors,
-            )
+            seconds = perf_counter() - start
+            hosts.record_duration(seconds)
+            return metrics | from_hooks, personal_seconds + seconds, vectors
 
         if self.evaluation_executor is not None and run is None:
             self._evaluations.append((round, self.evaluation_executor.submit(run_evaluation), from_rule))
-            return
-        self.report_background_evaluations(wait=True)  # The background thread uses the same evaluator.
-        future: Future[EvaluationResult] = Future()
-        future.set_result(run_evaluation())
-        self._evaluations.append((round, future, from_rule))
-        self.report_background_evaluations(wait=True)
+        else:
+            self.report_background_evaluations(wait=True)  # The background thread uses the same evaluator.
+            future: Future[EvaluationResult] = Future()
+            future.set_result(run_evaluation())
+            self._evaluations.append((round, future, from_rule))
+            self.report_background_evaluations(wait=True)
+        self._last_evaluation_end = perf_counter()
 
     def report_background_evaluations(self, *, wait: bool) -> None:
         """Log the metrics of the model evaluations that have finished in a background thread, in round order.
