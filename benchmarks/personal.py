@@ -1,8 +1,9 @@
-"""Measure the speed and the memory of personalization: `python -m benchmarks.personal [--fluke] [--memory]`.
+"""Measure the speed and the memory of personalization: `python -m benchmarks.personal [--fluke] [--scoring]`.
 
 FedAvg and the methods run alternately on the serial engine. It prints client updates per CPU second, and the median
 ratio to FedAvg. `--fluke` also runs fluke on the same data and cohorts, which needs `pip install fluke-fl==0.8.1`.
 `--memory` instead runs FedPer and Ditto with 100 clients in a round, and prints how much the process grows.
+`--scoring` times FedPer's rounds with and without an evaluation of all 1,000 clients' own models.
 """
 
 from __future__ import annotations
@@ -120,6 +121,19 @@ def compare_memory(folder: Path) -> None:
             )
 
 
+def time_scoring(folder: Path) -> None:
+    workload = replace(WORKLOADS["Q"], clients=1_000, cohort=100)
+    scenario = create_scenario(workload, workload.write(folder / "data.npz"), 10, "fedper")
+    for label, clients in (("test set only", None), ("all clients", "all")):
+        times: list[float] = []
+        fedsim.run(
+            scenario | {"evaluate": {"every": 1, "clients": clients}},
+            out=folder / label,
+            callbacks=lambda *_, times=times: times.append(process_time()),
+        )
+        print(f"{label:14} {median(np.diff(times)):.3f} CPU seconds per round")
+
+
 def main() -> None:
     logging.disable(logging.WARNING)  # Runs with private parameters warn about their global model.
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
@@ -128,10 +142,13 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--fluke", action="store_true")
     parser.add_argument("--memory", action="store_true")
+    parser.add_argument("--scoring", action="store_true")
     chosen = parser.parse_args()
     with TemporaryDirectory() as name:
         if chosen.memory:
             compare_memory(Path(name))
+        elif chosen.scoring:
+            time_scoring(Path(name))
         else:
             compare_speed(Path(name), chosen)
 

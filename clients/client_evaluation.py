@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,7 @@ from fedsim.clients.kernels.kernel_selection import count_clients_fitting_in_mem
 from fedsim.clients.personal.prediction import Predictor
 from fedsim.core import ClientData, Examples, LocalTrainingConfig, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
+from fedsim.data import Partitioned
 from fedsim.task import TaskMetric
 from fedsim.task.metric import BatchStatistics
 
@@ -27,7 +29,7 @@ MIN_FINE_TUNING_CHUNK = 16
 LAST_SEEN = "last_seen"
 """The name of the store for each client's last trained model. Only the parameters shared with the server are kept."""
 _GROUP_BYTES = 1 << 22
-"""The total size of the clients' models that are assembled at a time."""
+"""The total size of the clients' models that are assembled at a time, and of the inputs that are read."""
 
 
 def select_client_test_data(data: ClientData) -> Any | None:
@@ -148,15 +150,16 @@ def measure_client_models_per_batch(
     """
     rows = np.broadcast_to(models, (len(clients), models.shape[-1]))
 
-    def fine_tune(work: LocalTrainingConfig) -> Iterator[Parameters]:
-        for lane in evaluator.get_fine_tuning_trainer(work).train_lanes(models, clients, round):
-            yield from add_updates_to_starting_models(rows[clients.searchsorted(lane.clients)], lane)
+    def measure(own_models: Parameters, owners: Ids) -> list[tuple[int, BatchStatistics]]:
+        measured = evaluator.evaluate_own_models(own_models, _iterate_own_batches(evaluator, owners), predict)
+        return [(int(owners[row]), measurement) for row, measurement in measured]
 
+    if fine_tuning is None:
+        return measure(rows, clients)
     measurements = []
-    for client, model in zip(clients, rows if fine_tuning is None else fine_tune(fine_tuning), strict=True):
-        measurements += evaluator.evaluate_per_client(
-            model, _iterate_evaluation_batches(evaluator, np.array([client])), check=False, predict=predict
-        ).results
+    for lane in evaluator.get_fine_tuning_trainer(fine_tuning).train_lanes(models, clients, round):
+        tuned = add_updates_to_starting_models(rows[clients.searchsorted(lane.clients)], lane)
+        measurements += measure(tuned, lane.clients)
     return measurements
 
 
@@ -194,20 +197,35 @@ def _get_evaluation_data(evaluator: Evaluator) -> Any:
     return select_client_test_data(evaluator.data) or evaluator.data
 
 
-def _iterate_evaluation_batches(
-    evaluator: Evaluator, clients: Ids, chunks: range | None = None
-) -> Iterator[tuple[Examples, Ids]]:
-    """Cut the clients' evaluation examples into batches, and yield each batch with the client ID of every example.
-
-    `chunks` selects batches by number. None selects all.
-    """
+def _iterate_evaluation_batches(evaluator: Evaluator, clients: Ids, chunks: range) -> Iterator[tuple[Examples, Ids]]:
+    """Cut the clients' examples into batches, and yield those numbered in `chunks`, with each example's client."""
     data, size = _get_evaluation_data(evaluator), evaluator.batch_size
-    counts = data.num_examples[clients]
-    owners = np.repeat(clients, counts)
-    positions = np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)  # 0, 1, ... for each client
-    for number in range(-(-len(owners) // size)) if chunks is None else chunks:
+    owners, positions = _list_examples(clients, data.num_examples[clients])
+    for number in chunks:
         batch = slice(number * size, (number + 1) * size)
         yield _gather_examples(data, owners[batch], positions[batch]), owners[batch]
+
+
+def _iterate_own_batches(evaluator: Evaluator, clients: Ids) -> Iterator[tuple[Examples, Ids, Ids]]:
+    """Cut each client's examples into batches, and yield them in blocks, as `evaluate_own_models` takes them."""
+    data, size = _get_evaluation_data(evaluator), evaluator.batch_size
+    rows, positions = _list_examples(np.arange(len(clients)), data.num_examples[clients])
+    bounds = np.append(np.flatnonzero(positions % size == 0), len(rows))
+    # Reading has a high fixed cost, so many small batches are read at once.
+    per_read = max(size, _GROUP_BYTES // (4 * prod(evaluator.data.input_shape)))
+    first = 0
+    while first < len(bounds) - 1:
+        last = int(bounds.searchsorted(bounds[first] + per_read, "right")) - 1
+        read = slice(bounds[first], bounds[last])
+        examples = _gather_examples(data, clients[rows[read]], positions[read])
+        yield examples, rows[bounds[first:last]], np.diff(bounds[first : last + 1])
+        first = last
+
+
+def _list_examples(clients: Ids, counts: Ids) -> tuple[Ids, Ids]:
+    """Return each example's client, and its position among that client's examples."""
+    owners = np.repeat(clients, counts)
+    return owners, np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)
 
 
 def _gather_examples(data: Any, owners: Ids, positions: Ids) -> Examples:
@@ -215,6 +233,8 @@ def _gather_examples(data: Any, owners: Ids, positions: Ids) -> Examples:
 
     The indices of a client must be consecutive.
     """
+    if type(data) is Partitioned:
+        return data.select_examples(data.find_example_indices(owners, positions[:, None])[:, 0])
     clients, heads, counts = np.unique(owners, return_index=True, return_counts=True)
     width = int(counts.max())
     # Read the examples as one padded row per client, unless most of the rows would be padding.

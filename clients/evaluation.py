@@ -6,12 +6,12 @@ process can run a chunk. The results are combined in order, so they do not depen
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial, reduce
-from itertools import pairwise
+from time import perf_counter
 from typing import Any
 
 import numpy as np
@@ -40,7 +40,9 @@ from fedsim.plugins.errors import locate_error_in_user_code, wrap_user_error
 from fedsim.plugins.randomness import rejecting_unseeded_generators
 from fedsim.system.process_resources import release_freed_memory
 from fedsim.task import LearningTask
+from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.metric import BatchStatistics
+from fedsim.task.metrics.accuracy import Accuracy
 
 LARGE_BATCH_BYTES = 16 << 20
 """After a batch of this size, evaluation returns the freed memory to the system."""
@@ -52,11 +54,13 @@ class EvaluationChunkResults:
     """The results of one part of an evaluation, such as some consecutive batches of the test set.
 
     `is_independent` is False if one batch could have affected the next, because the model drew random numbers or
-    changed its buffers. Such an evaluation must not be split between worker processes.
+    changed its buffers. Such an evaluation must not be split between worker processes. `seconds` is the time that a
+    worker took.
     """
 
     results: list[Any]
     is_independent: bool = True
+    seconds: float = 0.0
 
 
 EvaluationJob = Callable[["Evaluator", range], EvaluationChunkResults]
@@ -129,6 +133,7 @@ class Evaluator:
         self._module_buffers = (
             ModuleBuffers.from_module(self._module, config.buffer_mode) if config.is_custom_module else None
         )
+        self._key = rng.derive_rng_key(seed, "draws")
         self._cached_batches: dict[int, tuple[Tensor, Tensor]] = {}
         self._fine_tuning: tuple[LocalTrainingConfig, Trainer] | None = None
 
@@ -224,7 +229,8 @@ class Evaluator:
         """
         try:
             with gpu.translate_gpu_errors("while evaluating"):
-                return job(self, chunks)
+                began = perf_counter()
+                return replace(job(self, chunks), seconds=perf_counter() - began)
         except FedsimError:
             raise
         except Exception as error:
@@ -244,32 +250,67 @@ class Evaluator:
         return other
 
     def evaluate_per_client(
-        self,
-        params: Parameters,
-        batches: Iterable[tuple[Examples, Ids]],
-        *,
-        check: bool = True,
-        predict: Callable[[nn.Module, Tensor], Tensor] | None = None,
+        self, params: Parameters, batches: Iterable[tuple[Examples, Ids]]
     ) -> EvaluationChunkResults:
-        """Measure the first configured metric, such as accuracy, separately for each client.
+        """Measure the first metric of one model, and return (client, measurement) for each client in each batch.
 
-        Each item of `batches` holds some examples and the client ID of each example. The result holds a pair (client
-        ID, measurement) for each client in each batch.
-
-        If `check` is set, the result also says whether one batch could have affected the next, for example because the
-        model changed its buffers. `predict` replaces the module's forward pass.
+        Each item of `batches` holds some examples and the client ID of each example, in ascending order.
         """
         measurements: list[tuple[int, BatchStatistics]] = []
         with self._load_model_for_evaluation(params) as is_independent:
             for examples, owners in batches:
                 y = copy_to_tensor(examples.y, self._device)
-                x = copy_to_tensor(examples.x, self._device)
-                output = self._forward(x) if predict is None else predict(self._module, x)
-                boundaries = [0, *(np.flatnonzero(np.diff(owners)) + 1).tolist(), len(owners)]
-                for first, last in pairwise(boundaries):
-                    metric_inputs = self._loss.reshape_for_metrics(output[first:last], y[first:last])
-                    measurements.append((int(owners[first]), self.metrics[0].measure(*metric_inputs)))
-            return EvaluationChunkResults(measurements, check and is_independent())
+                output = self._forward(copy_to_tensor(examples.x, self._device))
+                clients, sizes = np.unique(owners, return_counts=True)
+                measured = self._measure_parts(output.split_with_sizes(sizes.tolist()), y, sizes)
+                measurements += zip(clients.tolist(), measured, strict=True)
+            return EvaluationChunkResults(measurements, is_independent())
+
+    def evaluate_own_models(
+        self,
+        models: Parameters,
+        blocks: Iterable[tuple[Examples, Ids, Ids]],
+        predict: Callable[[nn.Module, Tensor], Tensor] | None = None,
+    ) -> list[tuple[int, BatchStatistics]]:
+        """Measure the first metric of many models, and return (row of the model, measurement) for each batch.
+
+        A block holds the examples of some batches, the row of `models` for each batch, and the batch sizes. `predict`
+        replaces the forward pass.
+        """
+        weights = list_trainable_parameters(self._module)
+        flat = as_readonly_tensor(self.array_device.move_array(models), self._device)
+        *parts, buffers = torch.split(flat, [*self.layout.sizes, flat.shape[1] - self.layout.size], dim=1)
+        stacks = [part.view(len(flat), *weight.shape).unbind() for part, weight in zip(parts, weights, strict=True)]
+        forward = self._forward if predict is None else partial(predict, self._module)
+        loaded = None
+
+        def compute_output(row: int, x: Tensor) -> Tensor:
+            nonlocal loaded
+            if row != loaded:
+                self._load_model(weights, [stack[row] for stack in stacks], buffers[row])
+                loaded = row
+            # A batched product would round differently, and so would inputs with another memory alignment.
+            return forward(x.clone())
+
+        measurements: list[tuple[int, BatchStatistics]] = []
+        with self._evaluating():
+            for examples, rows, sizes in blocks:
+                batches = copy_to_tensor(examples.x, self._device).split_with_sizes(sizes.tolist())
+                outputs = map(compute_output, rows.tolist(), batches)
+                measured = self._measure_parts(outputs, copy_to_tensor(examples.y, self._device), sizes)
+                measurements += zip(rows.tolist(), measured, strict=True)
+        return measurements
+
+    def _measure_parts(self, outputs: Iterable[Tensor], y: Tensor, sizes: Ids) -> Iterable[BatchStatistics]:
+        """Measure the first metric on consecutive parts of the targets `y`, given each part's outputs and size."""
+        metric = self.metrics[0]
+        if type(metric) is Accuracy and type(self._loss) is CrossEntropy:
+            # Counts are exact, so they can be taken for all parts at once.
+            hits = (torch.cat([output.argmax(dim=-1) for output in outputs]) == y).cpu().numpy()
+            counts = np.add.reduceat(hits, np.cumsum(sizes) - sizes, dtype=np.float64)
+            return zip(counts, sizes.astype(np.float64), strict=True)
+        pairs = zip(outputs, y.split_with_sizes(sizes.tolist()), strict=True)
+        return [metric.measure(*self._loss.reshape_for_metrics(output, targets)) for output, targets in pairs]
 
     def get_fine_tuning_trainer(self, work: LocalTrainingConfig) -> Trainer:
         """Return the cached trainer that fine-tunes the model on each client before evaluation, with its own seed."""
@@ -317,31 +358,35 @@ class Evaluator:
 
     @contextmanager
     def _load_model_for_evaluation(self, params: Parameters) -> Iterator[Callable[[], bool]]:
-        """Prepare the module for evaluation in a `with` block: load the model, disable gradients, seed generators.
-
-        Yield a function that checks for side effects of the evaluation. It returns True if the model has neither drawn
-        random numbers nor changed its buffers.
-        """
-        key = rng.derive_rng_key(self._seed, "draws")
-        with (
-            torch.no_grad(),
-            random_generators.restoring_generators(self._device) if self._is_custom else nullcontext(),
-        ):
-            if self._is_custom:
-                random_generators.seed_global_generators(key, self._device)
+        """Load a model, and yield a function that says whether it has drawn no numbers and changed no buffer since."""
+        with self._evaluating():
             flat = as_readonly_tensor(self.array_device.move_array_or_reuse_copy("model", params), self._device)
             *parts, buffers = torch.split(flat, [*self.layout.sizes, len(flat) - self.layout.size])
-            if self._module_buffers is not None:
-                self._module_buffers.load(buffers)
-            for weight, part in zip(list_trainable_parameters(self._module), parts, strict=True):
-                weight.copy_(part.view(weight.shape))
+            values = [part.view(shape) for part, shape in zip(parts, self.layout.shapes, strict=True)]
+            self._load_model(list_trainable_parameters(self._module), values, buffers)
 
             def is_unchanged() -> bool:
-                if self._is_custom and random_generators.has_used_randomness_since_seeding(key, self._device):
+                if self._is_custom and random_generators.has_used_randomness_since_seeding(self._key, self._device):
                     return False
                 return self._module_buffers is None or not self._module_buffers.find_changed_buffers(buffers)
 
             yield is_unchanged
+
+    @contextmanager
+    def _evaluating(self) -> Iterator[None]:
+        with (
+            torch.no_grad(),
+            random_generators.restoring_generators(self._device) if self._is_custom else nullcontext(),
+        ):
+            yield
+
+    def _load_model(self, weights: Sequence[Tensor], values: Sequence[Tensor], buffers: Tensor) -> None:
+        if self._is_custom:
+            random_generators.seed_global_generators(self._key, self._device)
+        if self._module_buffers is not None:
+            self._module_buffers.load(buffers)
+        for weight, value in zip(weights, values, strict=True):
+            weight.copy_(value)
 
 
 def convert_to_reported_metric_names(results: Mapping[str, float]) -> dict[str, float]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,8 @@ import pytest
 import fedsim
 from fedsim.api import read
 from fedsim.backends.serial import SerialGrid
-from fedsim.clients.evaluation import Evaluator
+from fedsim.clients import client_evaluation
+from fedsim.clients.evaluation import EvaluationChunkResults, Evaluator
 from fedsim.engine.experiment import build_experiment, host_evaluation
 from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import EvaluationOnWorkers
@@ -115,23 +117,49 @@ def test_an_error_in_the_model_names_its_line(source: dict[str, Any], tmp_path: 
         evaluate(experiment, shared.run)
 
 
-def test_only_heavy_evaluations_are_shared(source: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    assert not on_hosts(source, 2)[1].should_evaluate_on_hosts(can_overlap=False)
-    monkeypatch.setattr(host_evaluation, "MIN_FLOPS_TO_DISTRIBUTE", 0)
-    assert not on_hosts(source, 1)[1].should_evaluate_on_hosts(can_overlap=False)
-    assert on_hosts(source, 2)[1].should_evaluate_on_hosts(can_overlap=True)
-    rare = on_hosts(source | {"evaluate": source["evaluate"] | {"every": 1000}}, 2)[1]
-    assert (rare.should_evaluate_on_hosts(can_overlap=True), rare.should_evaluate_on_hosts(can_overlap=False)) == (
-        False,
-        True,
-    )
+def test_an_evaluation_is_shared_if_that_is_faster(source: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_evaluation, "count_usable_cores", lambda: 4)
+    one, two, eight = (on_hosts(source, hosts)[1] for hosts in (1, 2, 8))
+    assert not two.should_evaluate_on_hosts()
+    for shared in one, two, eight:
+        shared.record_duration(0.1)
+    assert [shared.should_evaluate_on_hosts() for shared in (one, two, eight)] == [False, True, True]
+    # Only beside two hosts does the driver have a core to evaluate in the background.
+    assert [shared.should_evaluate_on_hosts(background_s=1.0) for shared in (two, eight)] == [False, True]
+    assert two.should_evaluate_on_hosts(background_s=0.01)
+    eight.record_duration(0.001)
+    assert not eight.should_evaluate_on_hosts()
+
+
+def test_a_shared_evaluation_counts_the_time_of_all_hosts(source: dict[str, Any]) -> None:
+    _, shared, _ = on_hosts(source, 8)
+    answer = EvaluationChunkResults([], seconds=100.0)
+    shared._grid.call_nodes = lambda _, calls: dict.fromkeys(calls, answer)
+    shared.run(None, 8)
+    shared.record_duration(0.0)
+    assert shared.should_evaluate_on_hosts()
+
+
+@pytest.mark.parametrize("metric", ["accuracy", "f1"])
+@pytest.mark.parametrize("model", ["Noisy", "Drifting"])
+def test_own_models_score_together_as_they_do_alone(source, model, metric, tmp_path, monkeypatch) -> None:
+    # Each client has three batches, and a block ends within a client.
+    monkeypatch.setattr(client_evaluation, "_GROUP_BYTES", 24 * 95)
+    changed = {"model": {"name": f"{tmp_path}/models.py:{model}"}, "task": {"metrics": [metric]}}
+    experiment = build_experiment(read(source | changed, {"evaluate.batch_size": 20}))
+    clients, scorer = np.arange(0, 40, 3), experiment.client_evaluation.evaluator
+    models = np.random.default_rng(0).standard_normal((40, len(experiment.trainer.create_initial_model())), np.float32)
+    together = client_evaluation.evaluate_client_models(experiment.evaluator, models.__getitem__, clients)
+    alone = [replace(scorer, clients=np.array([client])).evaluate(models[client])[0] for client in clients]
+    assert together.tolist() == alone
 
 
 def test_evaluation_on_two_hosts_equals_serial(
     source: dict[str, Any], two_hosts: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     serial = fedsim.run(source, out=tmp_path / "serial").summary
-    monkeypatch.setattr(host_evaluation, "MIN_FLOPS_TO_DISTRIBUTE", 0)
+    monkeypatch.setattr(host_evaluation, "EVALUATION_FLOPS", 1.0)
+    monkeypatch.setattr(EvaluationOnWorkers, "record_duration", lambda *_: None)
     monkeypatch.setattr(Evaluator, "run", lambda *_: pytest.fail("the driver evaluated"))
     hosted = fedsim.run(source | {"engine": two_hosts | {"nodes": 8}}, out=tmp_path / "hosted").summary
     assert (hosted["final"], hosted["params_sha256"]) == (serial["final"], serial["params_sha256"])
