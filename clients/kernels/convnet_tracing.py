@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -15,7 +15,6 @@ from torch import Tensor, fx, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from fedsim.clients.kernels import winograd
 from fedsim.clients.kernels.conv_layers import (
     BATCHABLE_LAYERS,
     AutogradLayer,
@@ -27,15 +26,12 @@ from fedsim.clients.kernels.conv_layers import (
     ForwardBackwardState,
     Layer,
     Pool2x2,
-    PooledConvolution,
-    PoolingAfterWindowConvolution,
     Relu,
     Reshape,
-    WindowConvolution,
-    WinogradConvolution,
     as_height_width_pair,
     may_module_crash_in_channels_last,
 )
+from fedsim.clients.kernels.convnet_tuning import reorder_layers_for_speed
 from fedsim.models.modules import input_output_hooks, random_generators
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.fx_tracing import trace
@@ -169,7 +165,11 @@ def _build_layer_chain(module: nn.Module, x: Tensor) -> TracedLayerSequence:
     ):  # The graph holds the outcome of a draw as a constant.
         raise _UnsupportedModuleError
     reader.run(x.clone())
-    chain = _reorder_layers_for_speed(reader.layers, reader.images, list_trainable_parameters(module))
+    if not reader.images:
+        raise _UnsupportedModuleError
+    chain = TracedLayerSequence(
+        *reorder_layers_for_speed(reader.layers, reader.images, list_trainable_parameters(module))
+    )
     random_generators.seed_global_generators(_TRIAL_SEED)
     output, _ = chain.forward(
         x, ForwardBackwardState([weight.detach() for weight in list_trainable_parameters(module)], training=False)
@@ -314,62 +314,3 @@ def _bind_fx_node_arguments(node: fx.Node) -> Callable[[Tensor], Tensor]:
     function = getattr(Tensor, node.target) if isinstance(node.target, str) else node.target
     arguments, keywords = node.args[1:], dict(node.kwargs)
     return lambda x: function(x, *arguments, **keywords)
-
-
-def _reorder_layers_for_speed(
-    layers: list[Layer], images: dict[int, tuple[int, ...]], weights: Sequence[Tensor]
-) -> TracedLayerSequence:
-    """Speed up a convolutional network: run max pooling earlier, and use the fastest code for each convolution."""
-    # The choice of an implementation depends only on the shapes of the images and the weights.
-    if not images:
-        raise _UnsupportedModuleError
-    for depth in range(len(layers)):
-        # Pooling first leaves a quarter of the entries to the layers that it passes.
-        while layers[depth] == Pool2x2() and depth and _commutes_with_max_pool(layers[depth - 1]):
-            layers[depth - 1], layers[depth] = layers[depth], layers[depth - 1]
-            depth -= 1
-    first, start = next((depth, item) for depth, item in enumerate(layers) if isinstance(item, Dense | Convolution))
-    layers[first] = replace(start, is_first=True)
-    for depth in reversed(range(len(layers))):
-        if isinstance(layer := layers[depth], Convolution) and layer.has_no_stride_dilation_or_groups:
-            layers[depth:] = _choose_fastest_convolution(
-                layer, layers[depth + 1 :], images[layer.weight], weights[layer.weight]
-            )
-    return TracedLayerSequence(tuple(layers), first)
-
-
-def _commutes_with_max_pool(layer: Layer) -> bool:
-    """Return whether applying a layer before max pooling equals applying it afterward."""
-    if isinstance(layer, Dropout):
-        return layer.channels
-    return isinstance(layer, ConvolutionBias | Relu) or (isinstance(layer, AutogradLayer) and layer.increasing)
-
-
-def _is_elementwise_layer(layer: Layer) -> bool:
-    return isinstance(layer, ConvolutionBias | Relu) or (isinstance(layer, AutogradLayer) and layer.elementwise)
-
-
-def _choose_fastest_convolution(
-    layer: Convolution, rest: list[Layer], image: tuple[int, ...], weight: Tensor
-) -> list[Layer]:
-    """Replace a convolution layer with its fastest implementation, and return it followed by the remaining layers.
-
-    `rest` holds the layers after the convolution. A pooling layer among them may be fused with it.
-    """
-    if winograd.is_winograd_faster(
-        weight.shape, layer.stride, layer.padding, layer.dilation, 1
-    ) and winograd.has_even_height_and_width(image):
-        return [WinogradConvolution(layer.weight), *rest]
-    between = next((depth for depth, other in enumerate(rest) if not _is_elementwise_layer(other)), None)
-    if between is None or not isinstance(pool := rest[between], Pool2x2):
-        return [layer, *rest]
-    filters, channels, height, width = weight.shape
-    # The window form has 1.4 times the operations for 5x5 filters, and 1.8 times for 3x3. It wins where PyTorch's own
-    # passes are weak: with few channels, and most of all for the input gradient, which the first layer does not need.
-    if min(height, width) >= 5 and channels * filters <= (12 if layer.is_first else 200):
-        windows = WindowConvolution(layer, image, weight.shape)
-        return [windows, *rest[:between], PoolingAfterWindowConvolution(pool.mean), *rest[between + 1 :]]
-    if between == 0 and not pool.mean:
-        # The sparse weight gradient needs rows that fill SIMD vectors, and many windows per sum.
-        return [PooledConvolution(layer, sparse=channels >= 16 and image[1] * image[2] >= 100), *rest[1:]]
-    return [layer, *rest]
