@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from inspect import isfunction
 from typing import Any
 
 from torch import fx, nn
@@ -11,14 +13,31 @@ from torch import fx, nn
 _TRACING = threading.Lock()
 
 
-def trace(module: nn.Module) -> fx.Graph:
+def trace(module: nn.Module, *, records_len: bool = False) -> fx.Graph:
     """Trace a module's forward pass with torch.fx, and return its graph.
 
-    Other threads can safely run their own models during the trace. Their calls do not appear in the graph.
+    Other threads can safely run their own models during the trace. Their calls do not appear in the graph. With
+    `records_len`, a `forward` method may call `len` on a tensor, which torch.fx otherwise rejects.
     """
     # The standard tracer would intercept all modules in the process, including one that another thread is evaluating.
-    with _TRACING:
+    with _TRACING, _recording_len(module) if records_len else nullcontext():
         return _SingleThreadFxTracer().trace(module)
+
+
+@contextmanager
+def _recording_len(module: nn.Module) -> Iterator[None]:
+    """Shadow the built-in `len` in the files of the `forward` methods that call it, as `fx.wrap("len")` does."""
+    scopes = []
+    for part in module.modules():
+        forward = type(part).forward
+        if isfunction(forward) and "len" in forward.__code__.co_names and "len" not in forward.__globals__:
+            forward.__globals__["len"] = lambda value: value.size(0) if isinstance(value, fx.Proxy) else len(value)
+            scopes.append(forward.__globals__)
+    try:
+        yield
+    finally:
+        for scope in scopes:
+            del scope["len"]
 
 
 class _SingleThreadFxTracer(fx.Tracer):
