@@ -1,7 +1,7 @@
 """The `Host` class, which trains the clients of one process: the main process, a worker process or a Ray actor.
 
-A host runs one or more nodes, which are fixed groups of clients. All backends use this class, so that their results are
-bitwise identical.
+A host runs nodes, which are fixed groups of clients, and may train clients for other hosts. All backends use this
+class, so that their results are bitwise identical.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from fedsim.clients import reproducible_numerics
 from fedsim.clients.asynchronous_node import BufferedAsyncNode
 from fedsim.clients.custom.kernel import CustomTrainingFactory
 from fedsim.clients.device_arrays import CPU, TrainingDevice
-from fedsim.clients.evaluation import Evaluator
+from fedsim.clients.evaluation import EvaluationChunkResults, EvaluationJob, Evaluator
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.lane_batching import MultiLaneTrainer
-from fedsim.clients.node import Node, collect_lanes_to_train_together, finish_training_tasks
+from fedsim.clients.node import Node, PreparedTrainingTask, collect_lanes_to_train_together, finish_training_tasks
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import PersonalTrainer, create_trainer
 from fedsim.clients.storage_formats import Rows
@@ -41,6 +41,8 @@ if TYPE_CHECKING:
 
 PublishedModels = Mapping[int, Any]
 """The data that nodes publish for other nodes in one phase of a round, by node."""
+HostAnswers = tuple[list[Any], PublishedModels]
+"""The replies of a host's nodes, and what they publish."""
 
 
 @dataclass(frozen=True)
@@ -99,15 +101,15 @@ class Host:
         # Custom training and the quadratic problem take and return NumPy arrays, so their updates stay on the CPU.
         self.device = CPU if kernel in ("custom", "quadratic") else device
         settings = plan.model, data, plan.client_weights, device, plan.task, plan.seed, plan.evaluation_batch
-        evaluator = cache(partial(Evaluator, *settings, kernel=kernel))
-        setup = self.trainer.create_client_setup()
-        hooks, kind = HookList(plan.client_hooks, setup), BufferedAsyncNode if plan.buffered else plan.node_type
+        self._evaluator = cache(partial(Evaluator, *settings, kernel=kernel))
+        self.hooks = HookList(plan.client_hooks, self.trainer.create_client_setup())
+        kind = BufferedAsyncNode if plan.buffered else plan.node_type
         self.nodes: dict[int, Node] = {}
         for index in nodes:
             store = plan.client_state.create_store(index, plan.seed, self.device, plan.memory_folder)
             trainer = _attach_store(self.trainer, store)
             self.nodes[index] = kind(
-                index, trainer, store, plan.faults, plan.work.timeout_s, hooks, self.device, evaluator
+                index, trainer, store, plan.faults, plan.work.timeout_s, self.hooks, self.device, self._evaluator
             )
 
     def _build_trainer(self, work: LocalTrainingConfig) -> Trainer:
@@ -187,16 +189,17 @@ class Host:
 
         flower_record_pickling.register_record_picklers()
         if all(flower_records.is_node_command(content) for _, content in calls):
-            answers, publications = self._run_commands(calls, published)
+            answers, publications = self.run_commands(calls, published)
             return answers, perf_counter() - began, publications
         if not all(flower_records.is_training_task(content) for _, content in calls):
             return [self.handle(node, content) for node, content in calls], perf_counter() - began, {}
         replies = self._train_tasks([(node, flower_records.decode_task(content)) for node, content in calls])
         return [flower_records.encode_reply(reply) for reply in replies], perf_counter() - began, {}
 
-    def _run_commands(
+    def run_commands(
         self, calls: Sequence[tuple[int, RecordDict]], published: Sequence[PublishedModels]
-    ) -> tuple[list[RecordDict], PublishedModels]:
+    ) -> HostAnswers:
+        """Run one command on each of some nodes, given what all nodes published in the last phase."""
         from fedsim.backends.flower_records import decode_node_command, encode_node_command
 
         received = {node: publication for by_node in published for node, publication in by_node.items()}
@@ -210,9 +213,19 @@ class Host:
         return replies, publications
 
     def _train_tasks(self, tasks: Sequence[tuple[int, Task]]) -> list[Reply]:
-        started = [self.nodes[node].begin_task(task) for node, task in tasks]
-        # Train the lanes of all nodes in one pass; each node then sums its own results.
+        return self.finish_tasks([self.nodes[node].begin_task(task) for node, task in tasks])
+
+    def finish_tasks(self, started: Sequence[PreparedTrainingTask]) -> list[Reply]:
+        """Train the lanes of several nodes in one pass, and return each node's reply."""
         return list(finish_training_tasks(started, self.lane_batcher.train(collect_lanes_to_train_together(started))))
+
+    def get_lane_size(self) -> int:
+        """Return how many clients train together on this host's device."""
+        return self.trainer.kernel_choice.lane_size
+
+    def evaluate(self, job: EvaluationJob, chunks: range) -> EvaluationChunkResults:
+        """Run a part of an evaluation, such as some test batches."""
+        return self._evaluator().evaluate_chunks_on_worker(job, chunks)
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on each node that has `arguments`, and return the results by node."""
