@@ -14,7 +14,6 @@ import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
 
 from fedsim.core import ScenarioError, rng
 from fedsim.core.contracts import Ids
@@ -67,18 +66,19 @@ def random_crop(x: Tensor, draws: Sequence[UniformDraws], black: Tensor | None) 
     `x` has the shape (images, channels, height, width). This equals torchvision's `RandomCrop(height, padding=4)`
     applied before standardization.
     """
-    height, width = x.shape[2:]
-    top, left = (_copy_array_to_tensor_device(x, (u * (2 * CROP_PADDING + 1)).astype(np.int64)) for u in draws)
-    padded = pad(x, [CROP_PADDING] * 4)
-    if black is not None:
-        # `pad` fills with 0, which is not black after standardization.
-        padded = torch.where(pad(torch.ones_like(x[:1], dtype=torch.bool), [CROP_PADDING] * 4), padded, black)
-    rows = (top[:, None] + torch.arange(height, device=x.device))[:, None, :, None]
-    columns = (left[:, None] + torch.arange(width, device=x.device))[:, None, None, :]
-    image, channel = (torch.arange(n, device=x.device) for n in x.shape[:2])
-    return padded[
-        image[:, None, None, None], channel[None, :, None, None], rows, columns
-    ]  # four indices that broadcast
+    count, channels, height, width = x.shape
+    top, left = ((u * (2 * CROP_PADDING + 1)).astype(np.int64) for u in draws)
+    padded = x.new_empty((count, channels, height + 2 * CROP_PADDING, width + 2 * CROP_PADDING))
+    padded[:] = 0 if black is None else black
+    padded[:, :, CROP_PADDING:-CROP_PADDING, CROP_PADDING:-CROP_PADDING] = x
+    if x.device.type != "cpu":
+        windows = padded.unfold(2, height, 1).unfold(3, width, 1)
+        rows, columns = (_copy_array_to_tensor_device(x, offsets) for offsets in (top, left))
+        return windows[torch.arange(count, device=x.device), :, rows, columns].contiguous()
+    # NumPy copies whole rows of a window, where PyTorch would index every pixel.
+    views = np.lib.stride_tricks.sliding_window_view(padded.numpy(), (height, width), (2, 3))
+    # Rounding depends on alignment, so the result must be PyTorch's own allocation.
+    return x.new_empty(x.shape).copy_(torch.from_numpy(views[np.arange(count), :, top, left]))
 
 
 def random_crop_mean_padded(x: Tensor, draws: Sequence[UniformDraws], black: Tensor | None) -> Tensor:
@@ -91,6 +91,9 @@ def random_crop_mean_padded(x: Tensor, draws: Sequence[UniformDraws], black: Ten
 
 def random_flip(x: Tensor, draws: Sequence[UniformDraws], black: Tensor | None) -> Tensor:
     """Mirror each image of a batch (images, channels, height, width) left to right with probability 1/2."""
+    if x.device.type == "cpu":
+        rows = torch.from_numpy(np.flatnonzero(draws[0] < 0.5))
+        return x.index_copy(0, rows, x.index_select(0, rows).flip(3))
     mirrored = _copy_array_to_tensor_device(x, draws[0] < 0.5)
     return torch.where(mirrored[:, None, None, None], x.flip(3), x)
 
