@@ -23,7 +23,8 @@ from fedsim.clients.kernels.data_loading import (
     copy_to_tensor,
     create_example_source,
 )
-from fedsim.clients.kernels.gradient_accumulation import accumulate_gradients, compute_model_output
+from fedsim.clients.kernels.gradient_accumulation import accumulate_gradients, compute_gradients, compute_model_output
+from fedsim.clients.kernels.heavy_ball import can_take_heavy_ball_step, take_heavy_ball_step
 from fedsim.clients.kernels.hook_lane import StepHookRunner
 from fedsim.clients.kernels.hook_models import ModuleModel
 from fedsim.clients.kernels.hook_runner import LaneHooks, open_step_hooks
@@ -248,6 +249,8 @@ class SequentialKernel:
                     differentiate = partial(self._compute_hooked_gradients, hooks, step, model)
             loss = None
             if on_step is not None:
+                if self._is_custom:  # The last forward pass may have given a parameter new memory.
+                    stacked = replace(stacked, weights=self._get_parameter_views())
                 own = partial(self._compute_gradients_on_copy, x, y, key)
                 loss = self._call_step_hook(on_step, row, stacked, settings, differentiate or own)
             if loss is None and differentiate is not None:
@@ -287,6 +290,11 @@ class SequentialKernel:
         loss: Tensor,
         raw_gradients: Sequence[Tensor | None],
     ) -> tuple[StackedClientParameters, Tensor]:
+        present = [gradient for gradient in raw_gradients if gradient is not None]
+        if len(present) == len(raw_gradients) and can_take_heavy_ball_step(update, self._weights, present):
+            with torch.no_grad():
+                take_heavy_ball_step(update, self._weights, present, *stacked.first_client_state)
+            return stacked, loss
         if self._is_custom:
             # The forward pass may give a parameter new memory: `weight.data = ...`, `flatten_parameters()`.
             stacked = replace(stacked, weights=self._get_parameter_views())
@@ -339,13 +347,14 @@ class SequentialKernel:
         """
         if self._is_custom:
             random_generators.seed_global_generators(key, self._device)
-        size = self._work.batch_size if self._work.accumulate > 1 else len(x)
+        count = x.shape[0]
+        size = self._work.batch_size if self._work.accumulate > 1 else count
         # The batches of a custom module are not split further, because its examples may interact.
         if not self._is_custom:
             size = min(size, MAX_EXAMPLES_PER_PASS)
         return (
             self._compute_gradients(x, y)
-            if len(x) <= size
+            if count <= size
             else accumulate_gradients(self._compute_gradients, self._loss, x, y, size)
         )
 
@@ -357,16 +366,17 @@ class SequentialKernel:
         `share` is the batch's weight in gradient accumulation. The gradient is None for a parameter that a custom model
         does not use.
         """
-        with evaluation_mode(self._running_stats_layers if len(x) == 1 else ()):
+        with evaluation_mode(self._running_stats_layers) if x.shape[0] == 1 else nullcontext():
             loss = self._loss.compute_batch_mean(compute_model_output(self._module, x, self._work.precision), y)
             loss = loss if share is None else loss * share
             if self._uses_backward:
                 self._module.zero_grad()
                 loss.backward()  # type: ignore[no-untyped-call]
                 return loss.detach().float(), [weight.grad for weight in self._weights]
-            raw_gradients = torch.autograd.grad(
-                loss, self._weights, allow_unused=True, materialize_grads=not self._is_custom
-            )
+            raw_gradients = compute_gradients(loss, self._weights)
+        if not self._is_custom:
+            pairs = zip(self._weights, raw_gradients, strict=True)
+            raw_gradients = [torch.zeros_like(weight) if gradient is None else gradient for weight, gradient in pairs]
         return loss.detach().float(), raw_gradients
 
     def _split_as_one_client(self, flat: Tensor) -> tuple[Tensor, ...]:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from fedsim.clients.kernels.heavy_ball import can_take_heavy_ball_step, take_heavy_ball_step
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.core.client_hooks import Rows, TrainingAdjustments
 from fedsim.optimizers import Optimizer
@@ -61,6 +63,12 @@ class StackedClientParameters:
             tuple(fixed[:count] for fixed in self.fixed),
         )
 
+    @cached_property
+    def first_client_state(self) -> tuple[list[Tensor], list[Tensor], list[Tensor]]:
+        """The first client's slots, starting parameters and shift, without the client axis."""
+        slots = [slot[0] for slots in self.slots for slot in slots]
+        return slots, [start[0] for start in self.starts], [shift[0] for shift in self.shift]
+
     def apply_gradients(
         self, update: OptimizerStepSettings, gradients: Sequence[Tensor], unused: Collection[int] = ()
     ) -> None:
@@ -75,6 +83,10 @@ class StackedClientParameters:
         if update.is_plain_sgd and not self.shift:
             for weight, gradient in zip(self.weights, gradients, strict=True):
                 weight.add_(gradient, alpha=-update.rate)
+            return
+        if not unused and can_take_heavy_ball_step(update, self.weights, gradients):
+            velocities = [slot for slots in self.slots for slot in slots]
+            take_heavy_ball_step(update, self.weights, gradients, velocities, self.starts, self.shift)
             return
         if not update.is_heavy_ball or update.work.weight_decay or update.work.proximal_mu or self.shift:
             # Of all steps, only SGD with momentum can use the sparse gradients of `nn.Embedding(sparse=True)`.
