@@ -225,7 +225,9 @@ class Trainer:
             self._module_check = CustomModelCheckResult("sequential", "the model is pretrained")
         elif config.is_custom_module or loss.is_custom:
             sample = self._get_batch_for_model_check()
-            self._module_check = check_custom_model(config, module, *sample, loss, self._outputs)
+            self._module_check = check_custom_model(
+                config, module, *sample, loss, self._outputs, earlier_kernels=self.work.earlier_kernels
+            )
         device = str(self._device)
         choice = choose_kernel(
             config, self.work, module, shape, device, loss, tokens=self._tokens, module_check=self._module_check
@@ -283,8 +285,10 @@ class Trainer:
                 hook_runner=runner,
             )
         if choice.kernel == "stack":
-            return LaneKernel(MlpTrainingStepper(self.layout, self._loss), *common, runner)
-        return LaneKernel(VmapTrainingStepper(module.to(self._device), self._loss, unused), *common, runner)
+            loss = None if module_check is None else module_check.stack_loss
+            return LaneKernel(MlpTrainingStepper(self.layout, loss or self._loss), *common, runner)
+        stepper = VmapTrainingStepper(module.to(self._device), self._loss, unused, choice.min_batched_clients)
+        return LaneKernel(stepper, *common, runner)
 
     def _create_hook_runner(self, data: ClientData, work: LocalTrainingConfig) -> StepHookRunner:
         if isinstance(data, QuadraticData):

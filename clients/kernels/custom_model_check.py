@@ -39,6 +39,8 @@ from fedsim.plugins.randomness import UnseededError, rejecting_unseeded_generato
 from fedsim.plugins.variable_change_detection import find_changed_variable_names
 from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
+from fedsim.task.loss_detection import is_cross_entropy
+from fedsim.task.losses.cross_entropy import CrossEntropy
 
 _TRIAL_SEED = 1
 _GRADIENT_TOLERANCE = 1e-3
@@ -55,16 +57,18 @@ class CustomModelCheckResult:
     reason : why no faster one can be used.
     running_stats_layers : the normalization layers that must use their running statistics for a batch of one example.
     unused_parameters : the indices of the trainable parameters that get no gradient. Only the `vmap` kernel needs them.
+    stack_loss : the loss that the `stack` kernel applies to the last linear layer, if it is not the task's own.
     """
 
     kernel: str
     reason: str = ""
     running_stats_layers: tuple[nn.Module, ...] = ()
     unused_parameters: frozenset[int] = frozenset()
+    stack_loss: Loss | None = None
 
 
 def check_custom_model(
-    config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int
+    config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int, *, earlier_kernels: bool = False
 ) -> CustomModelCheckResult:
     """Test a custom model on the batch (x, y), and return the fastest implementation of local training that suits it.
 
@@ -121,11 +125,13 @@ def check_custom_model(
         if unbatchable:
             return CustomModelCheckResult("sequential", unbatchable)
         add_noise_to_weights(list_trainable_parameters(module))
-        return (
-            CustomModelCheckResult("stack")
-            if loss.has_analytic_gradient and is_plain_mlp(module, x)
-            else _check_vmap_gradients(module, x, y, loss)
-        )
+        if loss.has_analytic_gradient and is_plain_mlp(module, x):
+            return CustomModelCheckResult("stack")
+        for log_softmax in () if earlier_kernels else (False, True):
+            is_mlp = is_plain_mlp(module, x, log_softmax=log_softmax)
+            if is_mlp and is_cross_entropy(loss, module(x), y, of_log_softmax=log_softmax):
+                return CustomModelCheckResult("stack", stack_loss=CrossEntropy())
+        return _check_vmap_gradients(module, x, y, loss)
 
 
 def summarize_error(error: Exception) -> str:

@@ -6,7 +6,7 @@ because the lane size affects the rounding of the results.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor, nn
@@ -31,6 +31,10 @@ TRANSIENT_MEMORY_FACTOR = 8
 """On a CPU, activations that autograd does not save may take this many times `lane_bytes`. They are freed at once."""
 MAX_LANE_SIZE = 4096
 """The maximum number of clients that train together under `lane: auto`. Larger groups are not faster."""
+MIN_CPU_VMAP_CLIENTS = 5
+"""On a CPU, a step under `vmap` has the overhead of three or four plain steps, so fewer clients train in turn."""
+MAX_CPU_VMAP_BYTES = 1 << 20
+"""`vmap` saves only overhead. On a CPU, that is a small part of the step of a client that needs more memory."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +49,7 @@ class KernelChoice:
     uses_backward : whether the sequential kernel computes gradients with `loss.backward()`.
     chain : the model's layers, for the `convolution` kernel.
     tuning : the speedups that the `tuned_sequential` kernel applies.
+    min_batched_clients : `vmap` leaves fewer clients than this to a plain loop.
     """
 
     kernel: str
@@ -53,6 +58,7 @@ class KernelChoice:
     uses_backward: bool = False
     chain: TracedLayerSequence | None = None
     tuning: ConvolutionSpeedups | None = None
+    min_batched_clients: int = 1
 
     @property
     def is_sequential(self) -> bool:
@@ -78,11 +84,8 @@ def choose_kernel(
     """
     # Quadratic problems always use the `quadratic` kernel. `lane: 1`, bfloat16, gradient accumulation and gradient
     # checkpointing select `sequential`. Linear layers with ReLU use `stack` if the loss has a hand-written derivative.
-    # Other models use `vmap`. A custom model uses the kernel in `module_check`.
-    # On a CPU, the memory limit stands for the cache. A client needs twice the size of the parameters plus the
-    # activations of one batch. Convolutional models train one client at a time, unless `choose_convolution_kernel`
-    # changes that. On a GPU, the limit stands for memory, and a client needs everything that it allocates. For a custom
-    # model, the forward pass counts too, because autograd saves no activations in a frozen backbone.
+    # Other models use `vmap`, unless a plain loop is faster. A custom model uses the kernel in `module_check`.
+    # Convolutional models on a CPU train one client at a time, unless `choose_convolution_kernel` changes that.
     device_type = torch.device(device).type
     budget = work.lane_bytes or LANE_BYTES[device_type]
     size = sum(parameter.numel() for parameter in list_trainable_parameters(module))
@@ -96,31 +99,62 @@ def choose_kernel(
     if module_check is not None and module_check.kernel == "sequential":
         return KernelChoice("sequential", 1, module_check.reason)
     name, note = config.training_kernel_name if module_check is None else module_check.kernel, ""
+    if module_check is not None and module_check.stack_loss is not None:
+        loss = module_check.stack_loss
     if name == "stack" and not loss.has_analytic_gradient:
         name, note = "vmap", f"; uses vmap because the loss {loss.kind} has no hand-written derivative"
     if work.lane != "auto":
         return KernelChoice(name, work.lane, f"client.lane is {work.lane}{note}")
     if device_type == "cpu" and (config.is_convolutional or (config.is_custom_module and has_convolutions(module))):
         return KernelChoice("sequential", 1, "convolutions on a CPU train one client at a time")
-    activations = work.batch_size * measure_saved_activation_bytes(module, input_shape, tokens=tokens)
-    client_bytes = (
-        2 * 4 * size + activations if device_type == "cpu" else _estimate_peak_gpu_bytes(work, size, activations)
-    )
-    if config.is_custom_module and not work.began_in_old_release:
-        forward_bytes = work.batch_size * estimate_activation_bytes_per_example(
-            module, _make_dummy_input_batch(module, input_shape, tokens)
-        )
-        client_bytes = max(
-            client_bytes,
-            forward_bytes // TRANSIENT_MEMORY_FACTOR
-            if device_type == "cpu"
-            else _estimate_peak_gpu_bytes(work, size, 0) + forward_bytes,
-        )
-    return KernelChoice(
+    client_bytes = estimate_client_bytes(config, work, module, input_shape, device_type, tokens=tokens)
+    choice = KernelChoice(
         name,
         count_clients_fitting_in_memory(budget, client_bytes),
         f"each client needs {client_bytes} bytes, and client.lane_bytes is {budget}{note}",
     )
+    if name != "vmap" or work.earlier_kernels:
+        return choice
+    return _limit_vmap(choice, module, device_type, client_bytes)
+
+
+def _limit_vmap(choice: KernelChoice, module: nn.Module, device_type: str, client_bytes: int) -> KernelChoice:
+    """Use a plain loop wherever it is faster than `vmap`."""
+    if device_type != "cpu":
+        return choice if choice.lane_size > 1 else KernelChoice("sequential", 1, choice.reason)
+    if any(isinstance(part, nn.LSTM) for part in module.modules()):
+        return KernelChoice("sequential", 1, "vmap cannot use PyTorch's fused LSTM")
+    if client_bytes > MAX_CPU_VMAP_BYTES or choice.lane_size < MIN_CPU_VMAP_CLIENTS:
+        return KernelChoice("sequential", 1, f"each client needs {client_bytes} bytes, so vmap would gain nothing")
+    return replace(choice, min_batched_clients=MIN_CPU_VMAP_CLIENTS)
+
+
+def estimate_client_bytes(
+    config: Model,
+    work: LocalTrainingConfig,
+    module: nn.Module,
+    input_shape: tuple[int, ...],
+    device_type: str,
+    *,
+    tokens: bool = False,
+) -> int:
+    """Return how much of `client.lane_bytes` one client needs.
+
+    On a CPU, the limit stands for the cache, and a client needs twice its parameters plus the activations of a batch.
+    On a GPU, it stands for memory, and a client needs everything that it allocates.
+    """
+    size = sum(parameter.numel() for parameter in list_trainable_parameters(module))
+    activations = work.batch_size * measure_saved_activation_bytes(module, input_shape, tokens=tokens)
+    on_cpu = device_type == "cpu"
+    client_bytes = 2 * 4 * size + activations if on_cpu else _estimate_peak_gpu_bytes(work, size, activations)
+    if not config.is_custom_module or work.began_in_old_release:
+        return client_bytes
+    # The forward pass counts too, because autograd saves no activations in a frozen backbone.
+    example = _make_dummy_input_batch(module, input_shape, tokens)
+    forward_bytes = work.batch_size * estimate_activation_bytes_per_example(module, example)
+    if on_cpu:
+        return max(client_bytes, forward_bytes // TRANSIENT_MEMORY_FACTOR)
+    return max(client_bytes, _estimate_peak_gpu_bytes(work, size, 0) + forward_bytes)
 
 
 def choose_convolution_kernel(

@@ -69,7 +69,8 @@ class KernelCorrectnessCheck:
 
     def verify_kernel_or_choose_slower(self, choice: KernelChoice) -> KernelChoice:
         """Return the chosen training kernel if it matches a plain PyTorch loop, or else a slower one that does."""
-        problem = self.find_mismatch_with_pytorch(choice)
+        # The trial has only two clients, which must not be left to the plain loop.
+        problem = self.find_mismatch_with_pytorch(replace(choice, min_batched_clients=1))
         if problem is None:
             return choice
         for fallback in _list_fallback_kernels(choice, problem):

@@ -1,0 +1,119 @@
+"""On a CPU, `vmap` runs only where it beats a plain loop, and more MLPs use the hand-written kernel."""
+
+import json
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+
+import fedsim
+from fedsim.clients.kernels.kernel_selection import MIN_CPU_VMAP_CLIENTS
+from fedsim.clients.training import Trainer
+from fedsim.core import LocalTrainingConfig
+from fedsim.task.losses.cross_entropy import CrossEntropy
+from fedsim.task.plugin import CustomLoss
+from tests.clients.fakes import collect, ragged
+from tests.clients.test_own_modules import EVERYONE, Written
+
+WORK = LocalTrainingConfig(batch_size=4, lr=0.1, local_epochs=1, momentum=0.9, weight_decay=0.01)
+
+
+def mlp(*last, hidden=8, activation=nn.ReLU):
+    return Written(make=lambda f, c: nn.Sequential(nn.Linear(f, hidden), activation(), nn.Linear(hidden, c), *last))
+
+
+class Recurrent(nn.Module):
+    def __init__(self, features, classes):
+        super().__init__()
+        self.lstm = nn.LSTM(1, classes, batch_first=True)
+
+    def forward(self, x):
+        return self.lstm(x[..., None])[0][:, -1]
+
+
+def custom(function):
+    methods = {"call": staticmethod(function), "compute_per_example": staticmethod(function)}
+    return type("UserLoss", (CustomLoss,), methods)(kind="user")
+
+
+def build(model, loss=None, **options):
+    return Trainer(model, replace(WORK, **options), ragged((6,)), seed=7, loss=loss)
+
+
+def assert_equals_plain_loop(model, loss=None):
+    fast, plain = (collect(build(model, loss, lane=lane), EVERYONE) for lane in ("auto", 1))
+    np.testing.assert_allclose(fast.deltas, plain.deltas, atol=1e-6)
+    np.testing.assert_allclose(fast.losses, plain.losses, atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("model", "options", "kernel"),
+    [
+        (mlp(activation=nn.Tanh), {}, "vmap"),
+        (mlp(activation=nn.Tanh), {"lane_bytes": 1}, "sequential"),
+        (mlp(activation=nn.Tanh, hidden=12_000), {}, "sequential"),
+        (Written(make=Recurrent), {}, "sequential"),
+        (Written(make=Recurrent), {"lane": 3}, "vmap"),
+        (mlp(nn.LogSoftmax(1)), {}, "stack"),
+    ],
+    ids=["small", "lane of one", "large", "lstm", "explicit lane", "log_softmax"],
+)
+@pytest.mark.filterwarnings("ignore:There is a performance drop")
+def test_the_choice_today_and_under_the_earlier_rules(model, options, kernel):
+    assert build(model, **options).kernel_choice.kernel == kernel
+    earlier = build(model, earlier_kernels=True, **options).kernel_choice
+    assert (earlier.kernel, earlier.min_batched_clients) == ("vmap", 1)
+
+
+def test_vmap_runs_only_in_steps_with_enough_clients():
+    model = mlp(activation=nn.Tanh)
+    trainer, counts = build(model), []
+    stepper = trainer.kernel.stepper
+    compute = stepper.compute_gradients
+    stepper.compute_gradients = lambda weights, x, *rest: counts.append(len(x)) or compute(weights, x, *rest)
+    steps = collect(trainer, EVERYONE).steps
+    assert counts == [MIN_CPU_VMAP_CLIENTS] * steps.min()
+    assert steps.max() > steps.min()
+    assert_equals_plain_loop(model)
+
+
+@pytest.mark.parametrize(
+    ("last", "loss", "kernel"),
+    [
+        ([nn.LogSoftmax(1)], CrossEntropy(), "stack"),
+        ([nn.LogSoftmax(-1)], custom(nn.NLLLoss(reduction="none")), "stack"),
+        ([], custom(lambda output, y: functional.cross_entropy(output, y, reduction="none")), "stack"),
+        ([], custom(nn.NLLLoss(reduction="none")), "vmap"),
+        ([nn.Softmax(1)], CrossEntropy(), "vmap"),
+        ([nn.LogSoftmax(0)], CrossEntropy(), "sequential"),
+        ([nn.LogSoftmax(1)], custom(nn.NLLLoss(torch.tensor([1.0, 1, 1, 2]), reduction="none")), "vmap"),
+        ([], custom(nn.CrossEntropyLoss(reduction="none", label_smoothing=1e-4)), "vmap"),
+        ([], custom(lambda output, y: functional.cross_entropy(output, y, reduction="none").clamp(max=9)), "vmap"),
+    ],
+)
+def test_an_mlp_uses_stack_only_if_its_loss_is_the_cross_entropy_of_its_logits(last, loss, kernel):
+    assert build(mlp(*last), loss).kernel_choice.kernel == kernel
+    assert_equals_plain_loop(mlp(*last), loss)
+
+
+class LogSoftmaxMlp(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.hidden, self.out = nn.Linear(64, 8), nn.Linear(8, 10)
+
+    def forward(self, x):
+        return functional.log_softmax(self.out(self.hidden(x.flatten(1)).relu()), dim=1)
+
+
+def test_a_stored_run_resumes_with_the_kernel_that_it_began_with(tmp_path):
+    scenario = {"name": "old", "rounds": 1, "data": {"dataset": "digits", "clients": 4}, "engine": {"kind": "serial"}}
+    scenario |= {"client": {"local_steps": 1}, "model": {"name": f"{__file__}:LogSoftmaxMlp"}}
+    assert fedsim.run(scenario, out=tmp_path / "run").summary["engine"]["training"].startswith("stack")
+    path = tmp_path / "run" / ".run.json"
+    note = json.loads(path.read_text())
+    del note["kernel_rules"]
+    path.write_text(json.dumps(note))
+    assert fedsim.resume(tmp_path / "run", rounds=2).summary["engine"]["training"].startswith("vmap")
