@@ -26,6 +26,7 @@ from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node, PreparedTrainingTask
 from fedsim.clients.personal.state import PERSONAL_STATE
+from fedsim.clients.update_validation import UpdateValidatingTrainer
 from fedsim.core import Failure, Reply, Task
 from fedsim.core.aggregation_requests import LinearSum, SumRequest, add_training_statistics, join_partial_replies
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
@@ -66,6 +67,23 @@ class BufferedAsyncNode(Node):
         # `finish_task` prepares each group of jobs. No lane trains together with those of other nodes.
         return replace(self.prepare(Task(task.round, task.params, _NO_CLIENTS, {}), ()), task=task)
 
+    def list_trainings(self, started: PreparedTrainingTask) -> list[UpdateValidatingTrainer]:
+        task, work = started.task, started.task.buffered
+        # Receivers would store the model of each version in turn.
+        if work is None or task.receivers is not None:
+            return []
+        self.store.begin_round(task.round)
+        prepared = [self._prepare_early_jobs(jobs, work, task.crashed) for jobs in self._group_early_jobs(work)]
+        seen: set[int] = set()
+        for positions in _group_arrivals(work):
+            jobs = [work.arrivals[position] for position in positions]
+            # A client's second job depends on what its first one stores.
+            if jobs[0].slot < 0 and seen.isdisjoint(job.client for job in jobs):
+                part = self._select_arriving_updates(task, np.array(positions, np.int64), _NO_CLIENTS, last=False)
+                prepared.append(self._prepare_arrivals(part, jobs, work))
+            seen.update(job.client for job in jobs)
+        return [one.delivery for one in prepared]
+
     def finish_task(self, started: PreparedTrainingTask, lanes: Iterator[LaneResult] | None = None) -> Reply:
         """Train the task's early jobs, and return the sums of the updates that arrive in this step."""
         began, task, work = perf_counter(), started.task, started.task.buffered
@@ -73,8 +91,7 @@ class BufferedAsyncNode(Node):
         self.store.begin_round(task.round)
         failed = self._train_jobs_ahead_of_arrival(work, task.crashed)
         reply = Reply(self.index, task.round, _NO_CLIENTS, {}, seconds={"train": perf_counter() - began})
-        groups = _group_jobs_for_batched_training(work.arrivals, lambda job: job.slot >= 0 or (job.version, job.repeat))
-        groups = groups or [[]]
+        groups = _group_arrivals(work) or [[]]
         for positions in groups:
             jobs = [work.arrivals[position] for position in positions]
             part = self._select_arriving_updates(
@@ -103,7 +120,12 @@ class BufferedAsyncNode(Node):
     def _train_jobs_ahead_of_arrival(self, work: AsyncTrainingJobs, crashed: Sequence[Failure]) -> dict[int, Failure]:
         """Train the early jobs and hold their updates. Return the failures by job number."""
         failed: dict[int, Failure] = {}
+        for jobs in self._group_early_jobs(work):
+            numbers = {job.client: job.number for job in jobs}
+            failed |= {numbers[failure.client]: failure for failure in self._hold_updates(jobs, work, crashed)}
+        return failed
 
+    def _group_early_jobs(self, work: AsyncTrainingJobs) -> Iterator[list[ClientTrainingJob]]:
         def classify(job: ClientTrainingJob) -> Hashable:
             instructions = work.instructions.get(job.version, NO_INSTRUCTIONS)
             start = self.trainer.can_batch_clients_across_rounds or (job.version, job.repeat)
@@ -112,17 +134,20 @@ class BufferedAsyncNode(Node):
         for positions in _group_jobs_for_batched_training(work.early_jobs, classify):
             # One lane at a time bounds the copies of models.
             for first in range(0, len(positions), self.trainer.clients_per_call):
-                jobs = [work.early_jobs[k] for k in positions[first : first + self.trainer.clients_per_call]]
-                numbers = {job.client: job.number for job in jobs}
-                failed |= {numbers[failure.client]: failure for failure in self._hold_updates(jobs, work, crashed)}
-        return failed
+                yield [work.early_jobs[k] for k in positions[first : first + self.trainer.clients_per_call]]
+
+    def _prepare_early_jobs(
+        self, jobs: Sequence[ClientTrainingJob], work: AsyncTrainingJobs, crashed: Sequence[Failure]
+    ) -> PreparedTrainingTask:
+        # The hooks and the injected faults act when an update arrives.
+        started = self.prepare(_build_early_task(jobs, work, crashed), (), draw_rounds=_get_draw_rounds(jobs))
+        started.delivery.faults = None
+        return started
 
     def _hold_updates(
         self, jobs: Sequence[ClientTrainingJob], work: AsyncTrainingJobs, crashed: Sequence[Failure]
     ) -> tuple[Failure, ...]:
-        # The hooks and the injected faults act when an update arrives.
-        started = self.prepare(_build_early_task(jobs, work, crashed), (), draw_rounds=_get_draw_rounds(jobs))
-        started.delivery.faults = None
+        started = self._prepare_early_jobs(jobs, work, crashed)
         task, memories = started.task, self.store.memories
         for lane in started.delivery.iterate_valid_lanes():
             positions = task.clients.searchsorted(lane.clients)
@@ -178,7 +203,17 @@ class BufferedAsyncNode(Node):
 
     def _sum_arriving_updates(self, part: Task, jobs: Sequence[ClientTrainingJob], work: AsyncTrainingJobs) -> Reply:
         """Sum a group of arrivals: held updates, or jobs that train now from one version of the model."""
-        step, is_held = part.round, not jobs or jobs[0].slot >= 0
+        started = self._prepare_arrivals(part, jobs, work)
+        if _are_held(jobs):
+            return super().finish_task(
+                started, self._read_precomputed_updates(started.delivery.clients_left_to_train, jobs)
+            )
+        return super().finish_task(started)
+
+    def _prepare_arrivals(
+        self, part: Task, jobs: Sequence[ClientTrainingJob], work: AsyncTrainingJobs
+    ) -> PreparedTrainingTask:
+        step, is_held = part.round, _are_held(jobs)
         if is_held:
             part = replace(part, instructions=NO_INSTRUCTIONS, crashed=tuple(dict.fromkeys(part.crashed)))
         else:
@@ -192,11 +227,18 @@ class BufferedAsyncNode(Node):
         started.hooks.receive_model()
         if (faults := self.faults) is not None:
             started.delivery.faults = lambda _, clients: faults(step, clients)
-        lanes = self._read_precomputed_updates(started.delivery.clients_left_to_train, jobs) if is_held else None
-        return super().finish_task(started, lanes)
+        return started
 
 
 _NO_CLIENTS: Ids = np.zeros(0, np.int64)
+
+
+def _are_held(jobs: Sequence[ClientTrainingJob]) -> bool:
+    return not jobs or jobs[0].slot >= 0
+
+
+def _group_arrivals(work: AsyncTrainingJobs) -> list[list[int]]:
+    return _group_jobs_for_batched_training(work.arrivals, lambda job: job.slot >= 0 or (job.version, job.repeat))
 
 
 def _group_jobs_for_batched_training(

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
+from itertools import islice
 from pathlib import Path
 from time import perf_counter
 from typing import Any
@@ -19,10 +20,11 @@ import numpy.typing as npt
 from fedsim.clients.client_evaluation import LAST_SEEN, build_fine_tuning_config, evaluate_client_models
 from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.device_arrays import CPU, TrainingDevice
-from fedsim.clients.evaluation import EvaluationChunkResults, EvaluationJob, Evaluator
+from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.hooks.local_buffers import add_read_only_buffers
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.lane_batching import Lane, LazyLaneTrainingResults
+from fedsim.clients.lane_orders import TrainedLanes
 from fedsim.clients.memory import Memory
 from fedsim.clients.personal.prediction import create_predictor
 from fedsim.clients.personal.state import PERSONAL_STATE
@@ -33,7 +35,7 @@ from fedsim.clients.training import Trainer
 from fedsim.clients.trial import TrialLanes
 from fedsim.clients.update_random_projection import RandomProjection
 from fedsim.clients.update_validation import ClientTrainingOutcome, FaultInjector, UpdateValidatingTrainer
-from fedsim.core import ClientHooks, ClientSetup, Failure, Reply, Task
+from fedsim.core import ClientHooks, ClientSetup, Reply, Task
 from fedsim.core.aggregation_requests import DELTA, Vector
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
 from fedsim.core.contracts import Ids, Parameters
@@ -81,6 +83,9 @@ class Node:
     evaluator : returns the evaluator of this process.
     """
 
+    keeps_optimizer_state = False
+    """Whether the clients keep `LaneResult.optimizer_state` for their next round."""
+
     def __init__(
         self,
         index: int,
@@ -101,6 +106,8 @@ class Node:
         self.device = device
         self._evaluator = evaluator
         self._trials = TrialLanes()
+        self.trained_lanes: TrainedLanes | None = None
+        """The lanes that other hosts have trained for the request that this node is answering."""
 
     @property
     def stored_update_memory(self) -> Memory | None:
@@ -140,6 +147,7 @@ class Node:
             custom_inputs=None if states is None else CustomTrainingInputs(states.current, task.instructions.shared),
             build_adjustments=hooks.adjuster,
             zeroes_nonfinite=self.hooks.zeroes_nonfinite_updates,
+            trained_lanes=self.trained_lanes,
         )
         return PreparedTrainingTask(self, task, delivery, hooks)
 
@@ -154,29 +162,24 @@ class Node:
         params = move("model", task.params) if is_one_model else self.device.move_array(task.params)
         return replace(task, params=params, instructions=instructions)
 
+    def list_trainings(self, started: PreparedTrainingTask) -> list[UpdateValidatingTrainer]:
+        """Return the trainings that `finish_task` will run, so that other hosts can take over their lanes."""
+        trainings = [started.delivery] if started.trained is None else []
+        if started.task.offline is not None:
+            trainings.append(self._prepare_absent_clients(started.task, started.task.offline).delivery)
+        return trainings
+
     def finish_task(self, started: PreparedTrainingTask, lanes: Iterator[LaneResult] | None = None) -> Reply:
         """Train the clients, unless `lanes` has their results, and return the reply for the server."""
-        began, task = perf_counter(), started.task
-        sums = RunningSums(started.hooks)
-        scalars: list[npt.NDArray[np.float32]] = []
-        # In a buffered step, the same clients can train several times.
-        keeps_lanes = task.is_trial and started.hooks.start_rounds is None and self.store.states is None
-        kept: list[LaneResult] = []
-
-        def deliver(lane: LaneResult, vectors: Mapping[str, Rows]) -> None:
-            sums.add(lane, vectors)
-            if keeps_lanes:
-                kept.append(lane.select_clients(np.arange(len(lane.clients))))
-            if lane.scalars is not None and not task.instructions.skips_communication:
-                scalars.extend(lane.scalars)
-
-        outcome = started.run(deliver, lanes)
-        clients, totals = sums.finish()
-        if keeps_lanes:
-            self._trials.keep(task, started.delivery.clients_left_to_train, kept)
+        began, task, parts = perf_counter(), started.task, started.reply_parts
+        outcome = started.run(parts.add, lanes)
+        del started.reply_parts  # `started` may outlive the reply, whose sums are large.
+        clients, totals = parts.sums.finish()
+        if parts.kept is not None:
+            self._trials.keep(task, started.delivery.clients_left_to_train, parts.kept)
         failures = outcome.failures
         if task.offline is not None:
-            failures += self._train_absent_clients(task, task.offline)
+            failures += self._prepare_absent_clients(task, task.offline).run(lambda lane, vectors: None).failures
         return Reply(
             node=self.index,
             round=task.round,
@@ -185,14 +188,14 @@ class Node:
             statistics=outcome.statistics | started.hooks.statistics,
             failures=failures,
             seconds={"train": outcome.train_s, "node": perf_counter() - began + started.seconds},
-            scalars=tuple(scalars),
+            scalars=tuple(parts.scalars),
         )
 
-    def _train_absent_clients(self, task: Task, clients: Ids) -> tuple[Failure, ...]:
-        """Train clients that send nothing in this round, and return their failures."""
+    def _prepare_absent_clients(self, task: Task, clients: Ids) -> PreparedTrainingTask:
+        """Set up the training of clients that send nothing in this round."""
         started = self.prepare(task.for_absent_clients(clients), self.hooks.select_for_absent_clients())
         started.delivery.faults = None
-        return started.run(lambda lane, vectors: None).failures
+        return started
 
     def train_single_client(self, task: Task, client: int) -> None:
         """Train one client and discard the result, to find out whether it crashes the process."""
@@ -234,11 +237,6 @@ class Node:
         for lane in delivery.iterate_valid_lanes():
             projections[clients.searchsorted(lane.clients)] = sketch.apply(lane.deltas)
         return projections
-
-    def evaluate(self, job: EvaluationJob, chunks: range) -> EvaluationChunkResults:
-        """Run a part of an evaluation, such as some test batches."""
-        assert self._evaluator is not None, "evaluation needs a node that was created with an evaluator"
-        return self._evaluator().evaluate_chunks_on_worker(job, chunks)
 
     def build_client_models(self, params: Parameters, clients: Ids, round: int) -> tuple[Rows, npt.NDArray[np.bool_]]:
         """Return each client's own model after `round`, and which clients have state for it. Do not modify them.
@@ -334,6 +332,12 @@ class Node:
         """Run one phase of a round in which nodes exchange data. `published` has each node's data from the last one."""
         raise NotImplementedError(f"this node has no command {action!r}")
 
+    def list_trainings_of_command(
+        self, action: str, values: Mapping[str, Any], arrays: Mapping[str, Any]
+    ) -> list[UpdateValidatingTrainer]:
+        """Return the trainings that `run_command` will run, so that other hosts can take over their lanes."""
+        return []
+
     def run_function(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Call `function(node, *arguments)` in this node's process."""
         return function(self, *arguments)
@@ -378,6 +382,24 @@ class Node:
 
 
 @dataclass
+class ReplyParts:
+    """What a node has collected for its reply so far. `kept` has the lanes of a trial that can be used again."""
+
+    task: Task
+    sums: RunningSums
+    kept: list[LaneResult] | None
+    scalars: list[npt.NDArray[np.float32]] = field(default_factory=list)
+
+    def add(self, lane: LaneResult, vectors: Mapping[str, Rows]) -> None:
+        """Add what the clients of a lane send."""
+        self.sums.add(lane, vectors)
+        if self.kept is not None:
+            self.kept.append(lane.select_clients(np.arange(len(lane.clients))))
+        if lane.scalars is not None and not self.task.instructions.skips_communication:
+            self.scalars.extend(lane.scalars)
+
+
+@dataclass
 class PreparedTrainingTask:
     """A task whose clients are ready to train."""
 
@@ -388,6 +410,22 @@ class PreparedTrainingTask:
     seconds: float = 0.0
     trained: Sequence[LaneResult] | None = None
     """The lanes that a trial of the task has trained."""
+    _remaining: Iterator[LaneResult] | None = None
+
+    @cached_property
+    def reply_parts(self) -> ReplyParts:
+        """What the clients have sent so far."""
+        # In a buffered step, the same clients can train several times.
+        keeps_lanes = self.task.is_trial and self.hooks.start_rounds is None and self.node.store.states is None
+        return ReplyParts(self.task, RunningSums(self.hooks), [] if keeps_lanes else None)
+
+    def add_next_lanes(self, count: int) -> None:
+        """Add the next `count` lanes to the reply, so that their updates can be freed before the task ends."""
+        began = perf_counter()
+        self._remaining = self._remaining or self.delivery.iterate_checked_lanes()
+        lanes = _skip_empty(islice(self._remaining, count))
+        run_clients(lanes, self.hooks, self.reply_parts.add, more_follow=True)
+        self.seconds += perf_counter() - began
 
     def _replay(self, lanes: Sequence[LaneResult]) -> Iterator[LaneResult]:
         for lane in lanes:
@@ -400,7 +438,7 @@ class PreparedTrainingTask:
         """Train the clients, unless `lanes` has their results, and pass them through the pipeline."""
         if self.trained is not None:
             lanes = self._replay(self.trained)
-        run_clients(self.delivery.iterate_valid_lanes(lanes), self.hooks, deliver)
+        run_clients(_skip_empty(self._remaining or self.delivery.iterate_checked_lanes(lanes)), self.hooks, deliver)
         return self.delivery.outcome
 
     @cached_property
@@ -409,11 +447,15 @@ class PreparedTrainingTask:
         delivery, splitter = self.delivery, self.node.trainer.lane_splitter
         if splitter is None or delivery.timeout_s is not None or delivery.custom_inputs is not None:
             return []
-        if self.trained is not None:
+        if self.trained is not None or self._remaining is not None or delivery.trained_lanes:
             return []
         return splitter.split_into_lanes(
             self.task.params, delivery.clients_left_to_train, self.task.round, delivery.build_adjustments
         )
+
+
+def _skip_empty(lanes: Iterable[LaneResult]) -> Iterator[LaneResult]:
+    return (lane for lane in lanes if len(lane.clients))
 
 
 def collect_lanes_to_train_together(started_tasks: Iterable[PreparedTrainingTask]) -> list[Lane]:

@@ -42,6 +42,7 @@ from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked_mlp import MlpTrainingStepper
 from fedsim.clients.kernels.vmap import VmapTrainingStepper
+from fedsim.clients.lane_orders import LaneOrder, TrainedLanes
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.core import (
     CapacityError,
@@ -566,6 +567,7 @@ class Trainer:
         *,
         build_adjustments: Callable[[Ids], TrainingAdjustments] | None = None,
         custom_inputs: CustomTrainingInputs | None = None,
+        trained_lanes: TrainedLanes | None = None,
     ) -> Iterator[LaneResult]:
         """Train clients in groups (lanes), and yield the result of each group in order of client ID.
 
@@ -580,6 +582,7 @@ class Trainer:
         build_adjustments : returns the strategy's changes to local training, such as a drift correction, for some
             clients.
         custom_inputs : the stored states and server vectors that custom training code receives.
+        trained_lanes : results of `train_order` from other hosts. Each is removed when it is used.
 
         Raises
         ------
@@ -588,31 +591,48 @@ class Trainer:
         for first in range(0, len(clients), self.clients_per_call):
             lane = slice(first, first + self.clients_per_call)
             common = params if params.ndim == 1 else params[lane]
-            lane_adjustments = NO_ADJUSTMENTS if build_adjustments is None else build_adjustments(clients[lane])
-            starts = (
-                common
-                if lane_adjustments.start is None
-                else self._join_parameters_and_buffers(lane_adjustments.start, common[..., self.layout.size :])
-            )
-            if lane_adjustments.buffers is not None:
-                starts = self._join_parameters_and_buffers(starts, lane_adjustments.buffers)
             state = None if optimizer_state is None else optimizer_state[lane]
-            try:
-                result = self.train(starts, clients[lane], round, state, lane_adjustments, custom_inputs)
-            except torch.OutOfMemoryError as error:
-                raise CapacityError(
-                    self._describe_out_of_memory(min(self.kernel_choice.lane_size, len(clients)))
-                ) from error
-            except (MemoryError, RuntimeError) as error:
-                if is_allocation_error(error):  # This is not the client's fault, so `on_client_error` does not apply.
-                    raise CapacityError(describe_allocation_error()) from error
-                raise
-            if lane_adjustments.start is not None and not lane_adjustments.delta_from_start:
+            order = self.build_lane_order(common, clients[lane], round, state, build_adjustments, custom_inputs)
+            result = trained_lanes.pop(order.key, None) if trained_lanes else None
+            if result is None:
+                result = self.train_order(order)
+            if order.adjustments.start is not None and not order.adjustments.delta_from_start:
                 # Add in place. `+=` would also assign to the field, which is frozen.
-                result.deltas.__iadd__(lane_adjustments.start - common[..., : self.layout.size])
+                result.deltas.__iadd__(order.adjustments.start - common[..., : self.layout.size])
             if self.work.clip_update is not None:
                 clip_update_norms(result.deltas, self.work.clip_update)
             yield result
+
+    def build_lane_order(
+        self,
+        params: Parameters,
+        clients: Ids,
+        round: int,
+        optimizer_state: npt.NDArray[np.float32] | None,
+        build_adjustments: Callable[[Ids], TrainingAdjustments] | None,
+        custom_inputs: CustomTrainingInputs | None,
+    ) -> LaneOrder:
+        """Return what is needed to train one lane. The arguments are those of `train_lanes`."""
+        adjustments, starts = NO_ADJUSTMENTS if build_adjustments is None else build_adjustments(clients), params
+        if adjustments.start is not None:
+            starts = self._join_parameters_and_buffers(adjustments.start, params[..., self.layout.size :])
+        if adjustments.buffers is not None:
+            starts = self._join_parameters_and_buffers(starts, adjustments.buffers)
+        return LaneOrder(starts, clients, round, optimizer_state, adjustments, custom_inputs)
+
+    def train_order(self, order: LaneOrder) -> LaneResult:
+        """Like `train`, but raise CapacityError if the lane does not fit in memory."""
+        try:
+            return self.train(
+                order.params, order.clients, order.round, order.optimizer_state, order.adjustments, order.custom_inputs
+            )
+        except torch.OutOfMemoryError as error:
+            lane_size = min(self.kernel_choice.lane_size, len(order.clients))
+            raise CapacityError(self._describe_out_of_memory(lane_size)) from error
+        except (MemoryError, RuntimeError) as error:
+            if is_allocation_error(error):  # This is not the client's fault, so `on_client_error` does not apply.
+                raise CapacityError(describe_allocation_error()) from error
+            raise
 
     def _join_parameters_and_buffers(self, starts: Parameters, buffers: npt.NDArray[np.float32]) -> Parameters:
         """Return one flat model per client: its starting parameters from `starts`, followed by its own `buffers`.

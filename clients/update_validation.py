@@ -18,6 +18,7 @@ from fedsim.clients import gpu
 from fedsim.clients.custom.flat_vector_module import describe_nonfinite_entries
 from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.kernels import LaneResult
+from fedsim.clients.lane_orders import LaneOrder, TrainedLanes
 from fedsim.clients.training import Trainer
 from fedsim.clients.training_timeout import ClientTimeoutError, enforce_deadline
 from fedsim.core import Failure
@@ -64,6 +65,7 @@ class UpdateValidatingTrainer:
     custom_inputs : the stored states and server vectors that custom training code receives.
     build_adjustments : returns the strategy's changes to local training, such as a drift correction, for some clients.
     zeroes_nonfinite : whether an update with NaN or infinity becomes 0, unless the NaN was injected.
+    trained_lanes : the lanes that other hosts have trained for this one.
     """
 
     trainer: Trainer
@@ -77,6 +79,7 @@ class UpdateValidatingTrainer:
     custom_inputs: CustomTrainingInputs | None = field(default=None, kw_only=True)
     build_adjustments: Callable[[Ids], TrainingAdjustments] | None = field(default=None, kw_only=True)
     zeroes_nonfinite: bool = field(default=False, kw_only=True)
+    trained_lanes: TrainedLanes | None = field(default=None, kw_only=True)
     _train_s: float = field(default=0.0, init=False)
     _nan_clients: Ids | None = field(default=None, init=False)
     _failures: list[Failure] = field(default_factory=list, init=False)
@@ -105,6 +108,10 @@ class UpdateValidatingTrainer:
 
         If all `clients_left_to_train` have already trained, pass their results as `lanes`.
         """
+        return (lane for lane in self.iterate_checked_lanes(lanes) if len(lane.clients))
+
+    def iterate_checked_lanes(self, lanes: Iterator[LaneResult] | None = None) -> Iterator[LaneResult]:
+        """Like `iterate_valid_lanes`, but also yield a lane that has no valid update left."""
         trained = self._train_with_retries(self.clients_left_to_train, lanes)
         while True:
             began = perf_counter()
@@ -112,9 +119,7 @@ class UpdateValidatingTrainer:
             self._train_s += perf_counter() - began
             if lane is None:
                 return
-            valid = self._validate_updates(lane, self._nan_clients)
-            if len(valid.clients):
-                yield valid
+            yield self._validate_updates(lane, self._nan_clients)
 
     @property
     def outcome(self) -> ClientTrainingOutcome:
@@ -156,7 +161,7 @@ class UpdateValidatingTrainer:
                     yield lane
                     num_trained += len(lane.clients)
             except Exception as error:
-                _reraise_if_error_stops_run(error)
+                reraise_if_error_stops_run(error)
                 rest = group[num_trained:]  # The earlier lanes have been yielded.
                 # Custom training runs one client at a time, so the error belongs to the next client.
                 if self.custom_inputs is not None or len(rest) == 1:
@@ -187,7 +192,7 @@ class UpdateValidatingTrainer:
                 for _ in self.train_without_update_checks(np.array([client], np.int64)):
                     continue
         except Exception as error:
-            _reraise_if_error_stops_run(error)
+            reraise_if_error_stops_run(error)
             self._failures.append(_describe_client_failure(client, error))
             return False
         return True
@@ -204,7 +209,23 @@ class UpdateValidatingTrainer:
             optimizer_state=None if self.optimizer_state is None else self.optimizer_state[rows],
             build_adjustments=self.build_adjustments,
             custom_inputs=self.custom_inputs,
+            trained_lanes=self.trained_lanes,
         )
+
+    def list_lanes(self) -> list[Ids]:
+        """Return the clients of each lane, provided that none raises an error."""
+        clients, size = self.clients_left_to_train, self.trainer.clients_per_call
+        return [clients[first : first + size] for first in range(0, len(clients), size)]
+
+    def build_lane_order(self, lane: Ids) -> LaneOrder:
+        """Return what is needed to train one of the lanes. This runs the hooks' `before_training`."""
+        rows = self.clients.searchsorted(lane)
+        params = self.params if self.params.ndim == 1 else self.params[rows]
+        state = None if self.optimizer_state is None else self.optimizer_state[rows]
+        with enforce_deadline(self._compute_training_time_limit(len(lane))):
+            return self.trainer.build_lane_order(
+                params, lane, self.round, state, self.build_adjustments, self.custom_inputs
+            )
 
     def _validate_updates(self, lane: LaneResult, nan_clients: Ids | None) -> LaneResult:
         """Drop client updates that have the wrong shape or are not finite, and add the rest to the round's metrics."""
@@ -260,7 +281,7 @@ def is_injected(failure: Failure) -> bool:
     return failure.text == ("injected nan" if failure.kind == "non-finite" else f"injected {failure.kind}")
 
 
-def _reraise_if_error_stops_run(error: Exception) -> None:
+def reraise_if_error_stops_run(error: Exception) -> None:
     """Re-raise a training error that must stop the whole run, such as the GPU running out of memory.
 
     Errors that are the fault of a single client are not raised.

@@ -36,10 +36,11 @@ from fedsim.clients.gossip.state import (
     save_inbox,
 )
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.node import CommandResult, Node
+from fedsim.clients.node import CommandResult, Node, PreparedTrainingTask
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import find_full_model_trainer
 from fedsim.clients.storage_formats import Rows
+from fedsim.clients.update_validation import UpdateValidatingTrainer
 from fedsim.clients.uplink_compression import UplinkCompressor
 from fedsim.core import Task
 from fedsim.core.aggregation_requests import DELTA
@@ -66,6 +67,7 @@ class GossipNode(Node):
         if settings.restores_variance or settings.reports_variance:
             self.tensors = ParameterTensorSlices.from_layout(layout, settings.tensors)
         self.inbox: Inbox = {}
+        self.keeps_optimizer_state = OPTIMIZER in self.store
         self._store_initial_models()
 
     def _store_initial_models(self) -> None:
@@ -103,14 +105,23 @@ class GossipNode(Node):
                 return CommandResult({}, publication=self.sum_models(round))
         return self.evaluate_models(round, arrays["clients"], published, returns_mean=values["mean"])
 
+    def list_trainings_of_command(
+        self, action: str, values: Mapping[str, Any], arrays: Mapping[str, Any]
+    ) -> list[UpdateValidatingTrainer]:
+        return [self._prepare_own_models(values["round"], arrays["clients"]).delivery] if action == "train" else []
+
+    def _prepare_own_models(self, round: int, clients: Ids) -> PreparedTrainingTask:
+        self.store.begin_round(round)
+        started = self.begin_task(Task(round, self.store.read(MODEL, clients)[1], clients, {}))
+        if OPTIMIZER in self.store and self.store.memories[OPTIMIZER].num_clients:
+            started.delivery.optimizer_state = self._read(OPTIMIZER, clients)
+        return started
+
     def train_own_models(self, round: int, clients: Ids) -> CommandResult:
         """Train clients from their own models, and publish the messages of those that succeed."""
         store, size = self.store, self.trainer.layout.size
-        store.begin_round(round)
-        models = store.read(MODEL, clients)[1]
-        started = self.begin_task(Task(round, models, clients, {}))
-        if OPTIMIZER in store and store.memories[OPTIMIZER].num_clients:
-            started.delivery.optimizer_state = self._read(OPTIMIZER, clients)
+        started = self._prepare_own_models(round, clients)
+        models = started.task.params
         gradients = np.zeros((len(clients), size if self.settings.tracks_gradients else 0), np.float32)
         succeeded = np.zeros(len(clients), bool)
 

@@ -16,7 +16,11 @@ LaneT = TypeVar("LaneT", bound=TrainedLane)
 
 
 def run_clients(
-    lanes: Iterable[LaneT], hooks: ClientHookRunner, deliver: Callable[[LaneT, Mapping[str, Rows]], None]
+    lanes: Iterable[LaneT],
+    hooks: ClientHookRunner,
+    deliver: Callable[[LaneT, Mapping[str, Rows]], None],
+    *,
+    more_follow: bool = False,
 ) -> None:
     """Pass each lane through the hooks, deliver what its clients send, and store what they keep.
 
@@ -26,4 +30,5 @@ def run_clients(
         vectors = hooks.apply(lane)
         deliver(lane, vectors)
         hooks.store.write(lane, vectors, with_update=hooks.stores_update)
-    hooks.close()
+    if not more_follow:
+        hooks.close()

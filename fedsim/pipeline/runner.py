@@ -55,6 +55,7 @@ class _Lane:
     lr_factor: float = 1.0
     origin: Rows | None = None
     zeroed: npt.NDArray[np.bool_] | None = None
+    adjustments: TrainingAdjustments = NO_ADJUSTMENTS
 
 
 class ClientHookRunner:
@@ -128,9 +129,13 @@ class ClientHookRunner:
 
     def build_adjustments(self, clients: Ids) -> TrainingAdjustments:
         """Return the merged changes to the local training of a lane."""
+        # Several lanes can begin before one ends. Their first clients identify them.
+        begun = self._started.get(int(clients[0])) if len(clients) else None
+        if begun is not None and np.array_equal(begun.clients, clients):
+            return begun.adjustments
         lane, adjustments = self._begin_lane(clients)
         if len(clients) and self._entries:
-            # Several lanes can begin before one ends. Their first clients identify them.
+            lane.adjustments = adjustments
             self._started[int(clients[0])] = lane
         return adjustments
 
