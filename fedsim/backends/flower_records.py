@@ -136,6 +136,17 @@ def read_task_clients(request: Task | RecordDict) -> npt.NDArray[np.int64]:
     return decode_task(request).clients_to_train if "buffered" in header else columns[0].view(np.int64)
 
 
+def list_clients_to_train(request: Task | RecordDict) -> npt.NDArray[np.int64] | None:
+    """Return the clients, also absent ones, that a task or a `train` command trains. Return None for other messages."""
+    if is_training_task(request):
+        task = request if isinstance(request, Task) else decode_task(request)
+        return task.clients_to_train if task.offline is None else np.concatenate([task.clients_to_train, task.offline])
+    assert not isinstance(request, Task)
+    if is_node_command(request) and request.config_records[ACTION_RECORD]["action"] == "train":
+        return decode_node_command(request)[2]["clients"]
+    return None
+
+
 def mark_clients_failed(request: Task | RecordDict, failures: Mapping[int, tuple[str, str]]) -> Task | RecordDict:
     """Return a copy of a training task that marks some clients as failed, so that a retry does not train them.
 

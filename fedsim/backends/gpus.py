@@ -21,13 +21,11 @@ class GpuPlacement:
     hosts : the number of hosts. Hosts that the scenario dedicates to certain nodes (`engine.classes`) are not counted.
     reserved_gpus : the GPUs that each host reserves from Ray.
     memory_fraction : the fraction of one GPU's memory that each host may plan to use.
-    idle_gpus : the number of GPUs that get no host.
     """
 
     hosts: int
     reserved_gpus: float
     memory_fraction: float
-    idle_gpus: int
 
 
 def count_hosts_that_fit_gpus(
@@ -58,7 +56,7 @@ def count_hosts_that_fit_gpus(
 
 def place_hosts_on_gpus(
     machines: Sequence[MachineResources],
-    nodes: int,
+    at_most: int,
     hosts: int | None = None,
     gpus_per_host: float = 0.0,
     *,
@@ -71,7 +69,7 @@ def place_hosts_on_gpus(
     Parameters
     ----------
     machines : the resources of each machine.
-    nodes : the number of client groups. There is at most one host per group.
+    at_most : the largest number of hosts.
     hosts : the number of hosts, or None for as many as fit.
     gpus_per_host : the GPUs that each host needs, or 0 to divide the GPUs among the hosts.
     resources : other resources that each host needs.
@@ -81,12 +79,12 @@ def place_hosts_on_gpus(
 
     Examples
     --------
-    >>> place_hosts_on_gpus([{"GPU": 1}], nodes=4, gpus_per_host=1)
-    GpuPlacement(hosts=1, reserved_gpus=1, memory_fraction=1.0, idle_gpus=0)
-    >>> place_hosts_on_gpus([{"GPU": 2}], nodes=4, hosts=2, gpus_per_host=0.5)
-    GpuPlacement(hosts=2, reserved_gpus=1.0, memory_fraction=0.5, idle_gpus=0)
-    >>> place_hosts_on_gpus([{"GPU": 8}], nodes=4)
-    GpuPlacement(hosts=4, reserved_gpus=1.0, memory_fraction=1.0, idle_gpus=4)
+    >>> place_hosts_on_gpus([{"GPU": 1}], at_most=4, gpus_per_host=1)
+    GpuPlacement(hosts=1, reserved_gpus=1, memory_fraction=1.0)
+    >>> place_hosts_on_gpus([{"GPU": 2}], at_most=4, hosts=2, gpus_per_host=0.5)
+    GpuPlacement(hosts=2, reserved_gpus=1.0, memory_fraction=0.5)
+    >>> place_hosts_on_gpus([{"GPU": 8}], at_most=4)
+    GpuPlacement(hosts=4, reserved_gpus=1.0, memory_fraction=1.0)
     """
     if hosts is None:
         host_gpus = gpus_per_host or 1
@@ -97,7 +95,7 @@ def place_hosts_on_gpus(
                 count_hosts_that_fit_gpus(machines, host_gpus) - class_hosts,
             ),
         )
-    hosts = min(hosts, nodes)
+    hosts = min(hosts, at_most)
     total = hosts + class_hosts
     reserved = gpus_per_host
     if not gpus_per_host or (spread and gpus_per_host < 1):
@@ -111,6 +109,4 @@ def place_hosts_on_gpus(
             ):
                 break
         reserved = max(gpus_per_host, fraction)
-    gpus = sum(floor(machine.get("GPU", 0)) for machine in machines)
-    used = total * int(reserved) if reserved >= 1 else -(-total // floor(1 / reserved + _EPSILON))
-    return GpuPlacement(hosts, reserved, min(1.0, gpus_per_host or reserved), max(0, gpus - used))
+    return GpuPlacement(hosts, reserved, min(1.0, gpus_per_host or reserved))

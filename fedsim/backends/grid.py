@@ -30,7 +30,7 @@ NoticeCallback = Callable[..., None]
 
 
 RoundWork = Mapping[int, Task] | Sequence[Message]
-"""The work of a round: `Task` objects by node number if the nodes are on this machine, otherwise Flower messages."""
+"""The work of a round: `Task` objects by node number if the nodes are fedsim's own, otherwise Flower messages."""
 
 
 @dataclass(frozen=True)
@@ -110,7 +110,9 @@ class NodeGrid(FlowerGridWithFixedNodes):
     """
 
     has_local_nodes: ClassVar[bool] = False
-    """Whether the nodes are fedsim's own and on this machine, so that tasks and replies need no Flower messages."""
+    """Whether the nodes are fedsim's own, so that tasks and replies need no Flower messages."""
+    num_hosts = 0
+    """The number of hosts that `call_hosts` can reach."""
 
     def __init__(self, num_nodes: int, notice: NoticeCallback | None = None) -> None:
         super().__init__(num_nodes)
@@ -192,6 +194,10 @@ class NodeGrid(FlowerGridWithFixedNodes):
             **({"chosen": self.choice_reason} if self.choice_reason else {}),
         }
 
+    def count_placements(self) -> dict[str, int]:
+        """Return counts of where clients have trained so far, for `engine` in summary.json."""
+        return {}
+
     def get_device_name(self) -> str:
         """Return `cpu`, or the model names of the GPUs on which the clients train."""
         return gpu.get_gpu_name() if self.device == "cuda" else "cpu"
@@ -207,12 +213,9 @@ class NodeGrid(FlowerGridWithFixedNodes):
         Return the results by node, in ascending node order.
         """
 
-    def pick_one_node_per_host(self) -> list[int]:
-        """Return one node (group of clients) per worker process, so that a call to these nodes reaches each worker.
-
-        fedsim uses such calls to evaluate the model in the workers. The list is empty if the backend cannot do that.
-        """
-        return []
+    def call_hosts(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+        """Call `method` on the hosts that are the keys of `arguments`, and return the results by host."""
+        raise NotImplementedError("this backend cannot call its hosts")
 
     def check_client_state_not_lost(self, method: str) -> None:
         """Raise HostLostError if a worker process died and the state of its clients has not been restored yet.

@@ -13,6 +13,7 @@ from fedsim.backends.host import HostSettings, PublishedModels
 from fedsim.backends.host_factory import create_host
 from fedsim.clients.node import PreparedTrainingTask, collect_lanes_to_train_together, finish_training_tasks
 from fedsim.core import ClientData
+from fedsim.core.reply_sums import add_sums_on_arrival, list_sums_to_add_on_arrival
 
 
 class SerialGrid(NodeGrid):
@@ -20,6 +21,7 @@ class SerialGrid(NodeGrid):
 
     host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
     has_local_nodes: ClassVar[bool] = True
+    num_hosts = 1
 
     def __init__(self, plan: HostSettings, data: ClientData, num_nodes: int) -> None:
         super().__init__(num_nodes)
@@ -45,9 +47,9 @@ class SerialGrid(NodeGrid):
             return super().collect(sent)
         began = perf_counter()
         started = self.prepare_tasks_for_batching(sent)
-        replies = list(
-            finish_training_tasks(started, self.host.lane_batcher.train(collect_lanes_to_train_together(started)))
-        )
+        lanes = self.host.lane_batcher.train(collect_lanes_to_train_together(started))
+        names = list_sums_to_add_on_arrival(sent.tasks, self.host.trainer.layout.size)
+        replies = add_sums_on_arrival(finish_training_tasks(started, lanes), names)
         return CollectedReplies(replies, {"serial": perf_counter() - began} if replies else {})
 
     def submit_messages(self, batch: dict[str, Message]) -> None:
@@ -69,9 +71,9 @@ class SerialGrid(NodeGrid):
         results: dict[int, Any] = self.host.call_nodes(method, arguments)
         return results
 
-    def pick_one_node_per_host(self) -> list[int]:
-        """Return only node 0, because the serial backend runs all nodes (groups of clients) in one process."""
-        return [0]
+    def call_hosts(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+        """Call a method of the one host, whose number is 0."""
+        return {host: getattr(self.host, method)(*values) for host, values in arguments.items()}
 
     def describe_backend_settings(self) -> dict[str, Any]:
         """Return the backend's name, the number of nodes and the training method, for summary.json."""

@@ -1,26 +1,38 @@
 """The base class of the backends that train clients in hosts: worker processes or Ray actors.
 
-Each host gets one call per round and replies once. Results must be bitwise identical to those of the serial backend.
-Hosts therefore run the same `Host` class, replies hold one sum per node (group of clients), and nothing depends on the
-order in which replies arrive. A subclass provides a `WorkerPoolInterface`, which starts the hosts and calls them.
+Results must be bitwise identical to those of the serial backend. Hosts therefore run the same `Host` class, replies
+hold one sum per node (group of clients), and nothing depends on the order in which replies arrive. A short or even
+round is one call to each host. Any other is a `SharedRound`, in which clients train on any host.
 """
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Protocol
+from itertools import accumulate, pairwise
+from typing import Any, ClassVar, TypeVar
 
+import numpy as np
 from flwr.app import Message, RecordDict
 
 from fedsim.backends import flower_record_pickling, flower_records
-from fedsim.backends.grid import HostLostError, NodeGrid, NoticeCallback
-from fedsim.backends.host import HostSettings
-from fedsim.core import CapacityError, ClusterLostError, FedsimError, Task
+from fedsim.backends.grid import (
+    CollectedReplies,
+    HostLostError,
+    NodeGrid,
+    NoticeCallback,
+    PendingTrainingTasks,
+    RoundWork,
+)
+from fedsim.backends.placement import RoundCosts, assign_nodes_to_hosts
+from fedsim.backends.shared_round import SharedRound
+from fedsim.backends.worker_pool import LostError, WorkerPoolInterface, WorkerRoundJob
+from fedsim.core import CapacityError, ClusterLostError, FedsimError, Reply, Task
 from fedsim.core.contracts import Ids
+from fedsim.core.reply_sums import add_sums_on_arrival, list_sums_to_add_on_arrival
 from fedsim.scenario import HostGroup
+
+T = TypeVar("T")
 
 MAX_ATTEMPTS = 3
 """After a host is lost this many times in one round, its clients are tried one by one to find the cause."""
@@ -28,115 +40,8 @@ TIMEOUT_MARGIN_S = 10.0
 """The time that a host may take in addition to its clients' `client.timeout_s`."""
 HEARTBEAT_TIMEOUT_S = 20.0
 """A host that has sent no heartbeat for this long counts as frozen and is killed."""
-
-
-class LostError(Exception):
-    """A worker process can no longer reply. `kind` is the reason: `host-lost`, `out-of-memory`, `hung` or `timeout`."""
-
-    def __init__(self, kind: str, text: str) -> None:
-        self.kind = kind
-        super().__init__(text)
-
-
-@dataclass
-class WorkerRoundJob:
-    """The work that one host (worker process) does in one round.
-
-    `calls` has one tuple for each message to the host. The tuple holds the destination node (group of clients), then
-    the training task or Flower message, and then any extra values that the backend needs.
-    """
-
-    host: int
-    round: int
-    keys: list[str]
-    calls: list[tuple[Any, ...]]
-    reference: Any = None
-
-    def list_tasks_with_clients(self) -> list[tuple[tuple[Any, ...], Ids]]:
-        """List the training tasks that a worker process runs in one round, each with the ids of its clients.
-
-        Return (call, client ids) pairs. A call is a tuple that starts with a node (group of clients) and its task.
-        Messages of Flower's built-in strategies are left out.
-        """
-        return [
-            (call, flower_records.read_task_clients(call[1]))
-            for call in self.calls
-            if flower_records.is_training_task(call[1])
-        ]
-
-
-class WorkerPoolInterface(Protocol):
-    """The interface for starting, calling and replacing the hosts (worker processes or Ray actors) of a run."""
-
-    limit_s: float | None
-    training: str
-
-    def name(self, host: int) -> str:
-        """Return the name of a worker process for log messages, such as `host-1 (nodes 1, 3)`."""
-
-    def call(self, host: int, method: str, *arguments: Any) -> Any:
-        """Start a method call in a worker process, and return a reference to pass to `wait`."""
-
-    def wait(self, reference: Any, host: int, doing: str, limit_s: float | None = None) -> Any:
-        """Wait for the result of a call to a worker process, and return the result.
-
-        The worker's next call may overwrite the arrays in the result, so copy any that you need for longer.
-
-        Raises
-        ------
-        LostError : the worker died, froze, or took longer than `limit_s` seconds.
-        FedsimError : the worker raised this error.
-        ClusterLostError : the worker failed with an unexpected error.
-        """
-
-    def wait_for_result_copy(self, reference: Any, host: int, doing: str) -> Any:
-        """Wait for the result of a call to a worker process, and return a copy that later calls cannot overwrite."""
-
-    def replace(self, host: int) -> None:
-        """Kill a worker process if it is still running, and start a new one without client state."""
-
-    def close(self) -> None:
-        """Stop all worker processes."""
-
-    @property
-    def machines(self) -> int:
-        """The number of machines on which the worker processes run."""
-
-
-def format_host_name(host: int, nodes: Sequence[int]) -> str:
-    """Return the name of a host (worker process) for log messages, with the nodes that it runs.
-
-    >>> format_host_name(1, [1, 3])
-    'host-1 (nodes 1, 3)'
-    """
-    return f"host-{host} (node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))})"
-
-
-def suggest_memory_savings(plan: HostSettings, hosts: int) -> str:
-    """Return advice for an out-of-memory error: the scenario keys that reduce the memory use of a worker process."""
-    work = plan.work
-    parts = [f"engine.hosts (now {hosts})", f"client.lane (now {work.lane})"]
-    parts += [f"client.lane_bytes (now {work.lane_bytes})"] if work.lane_bytes else []
-    parts += ["memory.dtype (bfloat16)", "memory.tier (disk)"] if plan.client_state.arrays else []
-    return f"to use less memory, lower {', '.join(parts)}"
-
-
-def assign_nodes_to_hosts(costs: Mapping[int, float], hosts: int) -> list[list[int]]:
-    """Assign nodes (groups of clients) to hosts (worker processes) so that the hosts' loads are balanced.
-
-    The nodes are taken in descending order of predicted cost. Each goes to the host with the lowest load so far.
-
-    >>> assign_nodes_to_hosts({0: 5.0, 1: 1.0, 2: 3.0, 3: 1.0}, 2)
-    [[0], [1, 2, 3]]
-    """
-    load = [0.0] * hosts
-    assigned: list[list[int]] = [[] for _ in range(hosts)]
-    for node in sorted(costs, key=lambda n: (-costs[n], n)):
-        # Break ties by index, so that the assignment is deterministic.
-        host = min(range(hosts), key=lambda h: (load[h], len(assigned[h]), h))
-        load[host] += costs[node]
-        assigned[host].append(node)
-    return [sorted(nodes) for nodes in assigned]
+SHARED_MEMORY_BYTES_PER_S, NETWORK_BYTES_PER_S = 2e9, 2.5e8
+"""About how fast two hosts exchange an update: on one machine, and on different machines."""
 
 
 class WorkerPoolGrid(NodeGrid):
@@ -149,14 +54,18 @@ class WorkerPoolGrid(NodeGrid):
     hosts : the number of general-purpose hosts. They train all nodes that have no dedicated hosts.
     resources : the Ray resources that each general-purpose host reserves.
     classes : the groups of nodes that have dedicated hosts, from the scenario key `engine.classes`.
-    stateful : whether hosts keep client state between rounds. If so, each node stays on one host, and the work of a
-        lost host cannot simply be sent again.
-    predict : a function that predicts the cost of a node's task. If it is given and `stateful` is false, the nodes are
-        assigned to hosts again in every round.
+    stateful : whether nodes keep client state between rounds. If so, each stays on one host, and the work of a lost
+        host cannot simply be sent again. Otherwise the nodes are assigned to hosts again in every round.
+    count_examples : returns the number of examples that each of some clients processes in a round.
+    size : the number of the model's parameters.
+    example_s : a first guess of the seconds that training takes per example.
     """
 
     kind: str
     hosts: WorkerPoolInterface
+    has_local_nodes: ClassVar[bool] = True
+    call_s: ClassVar[float]
+    """About how long the driver takes to send a call and to read its answer."""
 
     def __init__(
         self,
@@ -164,10 +73,12 @@ class WorkerPoolGrid(NodeGrid):
         costs: Mapping[int, float],
         hosts: int,
         *,
+        count_examples: Callable[[Ids], Ids],
+        size: int,
+        example_s: float,
         resources: Mapping[str, float] | None = None,
         classes: Sequence[HostGroup] = (),
         stateful: bool = False,
-        predict: Callable[[int, Task | RecordDict], float] | None = None,
         notice: NoticeCallback | None = None,
     ) -> None:
         super().__init__(len(costs), notice)
@@ -175,7 +86,7 @@ class WorkerPoolGrid(NodeGrid):
         self.timeout_s = timeout_s
         self.stateful = stateful
         others = tuple(sorted(costs.keys() - {node for host_class in classes for node in host_class.nodes}))
-        shared = HostGroup(nodes=others, hosts=min(hosts, len(others)), resources=resources or {})
+        shared = HostGroup(nodes=others, hosts=hosts if others else 0, resources=resources or {})
         self._classes = [shared, *classes]
         assigned = [
             assign_nodes_to_hosts({node: costs[node] for node in host_class.nodes}, host_class.hosts)
@@ -183,7 +94,12 @@ class WorkerPoolGrid(NodeGrid):
         ]
         self._class_of = [host_class for host_class in self._classes for _ in range(host_class.hosts)]
         self.nodes_by_host = [nodes for nodes_of in assigned for nodes in nodes_of]
-        self.predict = None if stateful else predict
+        self.num_hosts = len(self.nodes_by_host)
+        ends = [0, *accumulate(host_class.hosts for host_class in self._classes)]
+        self._hosts_by_class = [range(*pair) for pair in pairwise(ends)]
+        self._count_examples, self._size = count_examples, size
+        self.costs = RoundCosts(example_s, 4 * size, self.call_s, SHARED_MEMORY_BYTES_PER_S)
+        self.moved_clients = 0
         self.host_by_node = {node: host for host, nodes in enumerate(self.nodes_by_host) for node in nodes}
         self.published: list[Any] = []
         """References to what the nodes published in the last phase. The driver never reads it."""
@@ -191,140 +107,149 @@ class WorkerPoolGrid(NodeGrid):
         self._lost: set[int] = set()
         self._losses: Counter[tuple[int, int]] = Counter()
         self._crashed: dict[int, dict[int, tuple[str, str]]] = {}
+        self._shared_round: SharedRound | None = None
+        self._examples = 0
 
     @property
     def assignable_nodes_by_host(self) -> list[list[int]]:
         """For each worker process, the nodes (groups of clients) that it may be asked to train."""
-        return (
-            self.nodes_by_host if self.predict is None else [sorted(host_class.nodes) for host_class in self._class_of]
-        )
+        return self.nodes_by_host if self.stateful else [sorted(host_class.nodes) for host_class in self._class_of]
 
     @property
     def resources(self) -> list[Mapping[str, float]]:
         """The resources, such as custom Ray resources, that each worker process reserves on its machine."""
         return [host_class.resources for host_class in self._class_of]
 
-    @abstractmethod
-    def build_host_jobs(
-        self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]
-    ) -> Iterable[WorkerRoundJob]:
-        """Group a round's training messages into one bundle for each worker process.
-
-        `shares` maps each worker's number to a pair: the round number, and a dict of the worker's messages by id. Each
-        value in that dict is the destination node (group of clients) with its training task or Flower message.
-        """
-
-    @abstractmethod
-    def send_job(self, job: WorkerRoundJob) -> Any:
-        """Send one round's training work to its worker process, and return a reference for waiting on the result."""
-
-    def send_jobs(self, jobs: Sequence[WorkerRoundJob]) -> None:
-        """Send each worker process its training work for a round, without waiting for the results."""
-        for job in jobs:
-            job.reference = self.send_job(job)
-
-    @abstractmethod
-    def train_single_client(self, job: WorkerRoundJob, call: tuple[Any, ...], client: int) -> Any:
-        """Start training one client alone, to find out whether it crashes the worker process.
-
-        Return a reference with which to wait for the result.
-        """
-
-    def unpack_host_reply(self, job: WorkerRoundJob, answer: Any) -> Any:
-        """Unpack the result of one training round that a worker process returned.
-
-        Return the replies of the worker's nodes (groups of clients), the training time in seconds, and what the
-        nodes publish for other workers. Raise LostError if the result cannot be read.
-        """
-        return answer
+    def send_training_tasks(self, work: RoundWork) -> PendingTrainingTasks:
+        """Send a round's training tasks to the hosts, without waiting for the replies."""
+        if not isinstance(work, Mapping):
+            return super().send_training_tasks(work)
+        requests = {str(node): (node, task) for node, task in work.items()}
+        has_large_replies = bool(list_sums_to_add_on_arrival(work, self._size))
+        self._send_requests(next((task.round for task in work.values()), 0), requests, has_large_replies)
+        return PendingTrainingTasks([*requests], work)
 
     def submit_messages(self, batch: dict[str, Message]) -> None:
-        """Send each worker process the Flower messages for its nodes, in one call."""
+        """Send each host the Flower messages for its nodes."""
         rounds = [int(message.metadata.group_id or 0) for message in batch.values()]  # a message's group is its round
-        self.assign_hosts_and_send_requests(
-            max(rounds, default=0),
-            {key: (self.get_destination_node(message), message.content) for key, message in batch.items()},
-        )
+        requests = {key: (self.get_destination_node(message), message.content) for key, message in batch.items()}
+        self._send_requests(max(rounds, default=0), requests, has_large_replies=False)
 
-    def assign_hosts_and_send_requests(self, round: int, work: Mapping[str, tuple[int, Task | RecordDict]]) -> None:
-        """Choose a worker process for each of a round's training messages, and send the messages.
-
-        `work` maps a unique message id to a pair: the destination node (group of clients), and that node's training
-        task or Flower message. The replies are returned later under the same ids.
-        """
-        host_of = self.choose_host_for_each_node(work.values())
-        self.send_requests_to_chosen_hosts(
-            round, {key: (host_of[node], node, request) for key, (node, request) in work.items()}
-        )
-
-    def send_requests_to_chosen_hosts(self, round: int, work: Mapping[str, tuple[int, int, Task | RecordDict]]) -> None:
-        """Send each of a round's training messages to the worker process that was chosen for it.
-
-        `work` maps a unique message id to three values: the worker's number, the destination node (group of clients),
-        and the node's training task or Flower message.
-        """
-        shares: dict[int, dict[str, tuple[int, Task | RecordDict]]] = {}
-        for key, (host, node, request) in work.items():
-            shares.setdefault(host, {})[key] = (node, request)
-        self._jobs.update(
-            {job.host: job for job in self.build_host_jobs({h: (round, shares[h]) for h in sorted(shares)})}
-        )
+    def _send_requests(
+        self, round: int, requests: Mapping[str, tuple[int, Task | RecordDict]], has_large_replies: bool
+    ) -> None:
+        """Choose a host for each node, and send the nodes' requests. The replies come under the same keys."""
+        examples: Counter[int] = Counter()
+        trained = [flower_records.list_clients_to_train(request) for _, request in requests.values()]
+        for (node, _), clients in zip(requests.values(), trained, strict=True):
+            # In a message of a built-in Flower strategy, client i is node i.
+            examples[node] += int(self._count_examples(np.array([node]) if clients is None else clients).sum())
+        host_of = self.host_by_node if self.stateful else self._balance_nodes(examples)
+        for key, (node, request) in sorted(requests.items(), key=lambda item: item[1][0]):
+            job = self._jobs.setdefault(host_of[node], WorkerRoundJob(host_of[node], round, [], []))
+            job.keys.append(key)
+            job.calls.append((node, request))
         for job in self._jobs.values():
             self._mark_crashing_clients(job)
+        self._shared_round = None
+        sizes = [len(clients) for clients in trained if clients is not None]
+        self._examples = sum(examples.values()) if len(sizes) == len(trained) else 0
+        # After a loss, the round is repeated in place, where a client that crashes its host can be found.
+        can_share = len(sizes) == len(trained) and not any(lost_in == round for _, lost_in in self._losses)
+        if can_share and (has_large_replies or self._may_moving_pay_off(examples, host_of, sum(sizes))):
+            limit_s = self._compute_time_limit(sum(sizes))
+            self._shared_round = SharedRound(
+                self.hosts, self._jobs, self.costs, self._hosts_by_class, limit_s, has_large_replies=has_large_replies
+            )
         self.send_jobs([*self._jobs.values()])
 
-    def choose_host_for_each_node(self, work: Iterable[tuple[int, Task | RecordDict]]) -> dict[int, int]:
-        """Choose the worker process that trains each node (group of clients) in this round.
-
-        The assignment is either fixed for the whole run, or made in each round to balance the load.
-        """
-        if self.predict is None:
-            return self.host_by_node
-        costs = {node: self.predict(node, request) for node, request in work}
+    def _balance_nodes(self, costs: Mapping[int, int]) -> dict[int, int]:
+        """Return the host of each stateless node in a round."""
         host_of: dict[int, int] = {}
-        first = 0
-        for host_class in self._classes:
-            assigned = enumerate(
-                assign_nodes_to_hosts(
-                    {node: costs[node] for node in host_class.nodes if node in costs}, host_class.hosts
-                ),
-                first,
-            )
-            host_of |= {node: host for host, nodes in assigned for node in nodes}
-            first += host_class.hosts
+        for host_class, hosts in zip(self._classes, self._hosts_by_class, strict=True):
+            assigned = assign_nodes_to_hosts({n: costs[n] for n in host_class.nodes if n in costs}, len(hosts))
+            host_of |= {node: host for host, nodes in zip(hosts, assigned, strict=True) for node in nodes}
         return host_of
+
+    def _may_moving_pay_off(self, examples: Mapping[int, int], host_of: Mapping[int, int], clients: int) -> bool:
+        loads = [0] * self.num_hosts
+        for node, count in examples.items():
+            loads[host_of[node]] += count
+        self.costs.bytes_per_s = SHARED_MEMORY_BYTES_PER_S if self.hosts.shares_memory else NETWORK_BYTES_PER_S
+        return self.costs.may_moving_pay_off(
+            [loads[hosts.start : hosts.stop] for hosts in self._hosts_by_class], clients
+        )
+
+    def send_jobs(self, jobs: Sequence[WorkerRoundJob]) -> None:
+        """Send each host its requests. They are packed together, so that the model is stored once."""
+        parcels = self.hosts.pack({job.host: job.calls for job in jobs})
+        for job in jobs:
+            job.reference = self.send_job(job, parcels[job.host])
+
+    def send_job(self, job: WorkerRoundJob, parcel: Any) -> Any:
+        """Send one host its packed requests, and return a reference to wait for."""
+        if self._shared_round is not None:
+            return self.hosts.call(job.host, "begin_requests", parcel)
+        return self.hosts.call(job.host, "handle_all", parcel, *self.published)
 
     def _mark_crashing_clients(self, job: WorkerRoundJob) -> None:
         """Mark the clients that crashed their worker process in this round, so that the retry skips them."""
         crashed = self._crashed.get(job.round)
         if crashed:
-            job.calls = [
-                (node, flower_records.mark_clients_failed(task, crashed), *more) for node, task, *more in job.calls
-            ]
+            job.calls = [(node, flower_records.mark_clients_failed(task, crashed)) for node, task in job.calls]
+
+    def collect(self, sent: PendingTrainingTasks) -> CollectedReplies:
+        """Wait for the replies to `send_training_tasks`, and return them with each host's training time."""
+        if sent.tasks is None:
+            return super().collect(sent)
+        names = list_sums_to_add_on_arrival(sent.tasks, self._size)
+        replies = self._receive(lambda answers: add_sums_on_arrival((reply for _, reply in answers), names))
+        return CollectedReplies(replies, self.host_seconds)
 
     def gather_replies(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
-        """Wait for the training replies of all worker processes.
-
-        If a worker dies, its work is sent again, provided that the worker stored no client state between rounds.
-        """
-        contents: dict[str, RecordDict] = {}
-        seconds: dict[str, float] = {}
-        published: list[Any] = []
-        for host in sorted(self._jobs):
-            job = self._jobs[host]
-            replies, host_seconds, references = self._wait_for_job_result(job)
-            published += references
-            contents.update(zip(job.keys, replies, strict=True))
-            seconds[f"host-{host}"] = host_seconds
-        self.nodes_run_by_host = {f"host-{host}": [call[0] for call in job.calls] for host, job in self._jobs.items()}
-        self._jobs.clear()
-        self.host_seconds, self.published = seconds, published
+        """Wait for the replies to the Flower messages, and return their contents by message id."""
+        contents = self._receive(dict)
         return {key: contents[key] for key in message_ids}
 
+    def _receive(self, use: Callable[[Iterable[tuple[str, Any]]], T]) -> T:
+        """Pass the keys and the replies of all requests to `use`, in node order. After a loss, it is called again."""
+        self.nodes_run_by_host = {f"host-{host}": [call[0] for call in job.calls] for host, job in self._jobs.items()}
+        shared, self._shared_round = self._shared_round, None
+        if shared is not None:
+            try:
+                result = use(shared.iterate_replies())
+            except LostError as lost:
+                self._recover_from_shared_round(shared.awaited_host, lost)
+                self.send_jobs([*self._jobs.values()])
+            else:
+                self.moved_clients += shared.moved_clients
+                self._end_round(shared.host_seconds, shared.published)
+                return result
+        return use(self._wait_for_jobs())
+
+    def _end_round(self, seconds: Mapping[int, float], published: list[Any]) -> None:
+        self._jobs = {}
+        self.host_seconds = {f"host-{host}": seconds[host] for host in sorted(seconds)}
+        self.published = published
+
+    def _wait_for_jobs(self) -> list[tuple[str, Any]]:
+        """Wait for a round in which each host trains its own nodes."""
+        answers, seconds, published = [], {}, []
+        for host, job in sorted(self._jobs.items()):
+            replies, seconds[host], references = self._wait_for_job_result(job)
+            published += references
+            answers += [(call[0], key, reply) for call, key, reply in zip(job.calls, job.keys, replies, strict=True)]
+        # Only the training itself can move to another host.
+        training = [reply.seconds["train"] for *_, reply in answers if isinstance(reply, Reply)]
+        self.costs.measure(sum(training or seconds.values()), self._examples)
+        self._end_round(seconds, published)
+        return [(key, reply) for _, key, reply in sorted(answers, key=lambda answer: answer[0])]
+
     def _wait_for_job_result(self, job: WorkerRoundJob) -> Any:
+        """Return a host's replies, seconds and publications. A lost host without client state gets its job again."""
         while True:
             try:
-                answer = self.hosts.wait(
+                answer = self.hosts.wait_for_result_copy(
                     job.reference, job.host, f"train in round {job.round}", self._compute_job_time_limit(job)
                 )
                 return self.unpack_host_reply(job, answer)
@@ -335,18 +260,60 @@ class WorkerPoolGrid(NodeGrid):
                     del self._jobs[job.host]
                     raise HostLostError(f"{lost}, together with its clients' stored updates") from lost
                 self._mark_crashing_clients(job)
-                job.reference = self.send_job(job)
+                job.reference = self.send_job(job, self.hosts.pack_one(job.calls))
+
+    def unpack_host_reply(self, job: WorkerRoundJob, answer: Any) -> Any:
+        """Return the replies, the seconds and the publications in a host's answer, or raise LostError."""
+        (parcel, published), seconds = answer
+        # Flower's built-in strategies may keep a reply, so it must not lie in memory that is overwritten.
+        copy = not all(flower_records.is_training_task(request) for _, request in job.calls)
+        return self.hosts.read(job.host, parcel, copy=copy), seconds, published
+
+    def _recover_from_shared_round(self, first: int, first_error: LostError) -> None:
+        """Replace the hosts that were lost in a shared round. Raise HostLostError if client state was lost too."""
+        self.has_lost_state = self.stateful  # Until all hosts have answered.
+        round, lost = next(iter(self._jobs.values())).round, {first: first_error}
+        clients = sum(len(ids) for job in self._jobs.values() for _, ids in job.list_tasks_with_clients())
+        # A host answers in order, so this also waits for the end of its earlier calls.
+        calls = {host: self.hosts.call(host, "drop_requests") for host in range(self.num_hosts) if host != first}
+        for host, reference in calls.items():
+            try:
+                self.hosts.wait_for_result_copy(reference, host, "finish", self._compute_time_limit(clients))
+            except LostError as error:
+                lost[host] = error
+        for host, error in sorted(lost.items()):
+            self._count_loss_and_replace(WorkerRoundJob(host, round, [], []), error)
+        if fatal := [error for host, error in lost.items() if self._keeps_state(host)]:
+            self._jobs = {}
+            raise HostLostError(f"{fatal[0]}, together with its clients' stored updates") from fatal[0]
+        self.has_lost_state = False
+
+    def _keeps_state(self, host: int) -> bool:
+        return self.stateful and bool(self.nodes_by_host[host])
 
     def _compute_job_time_limit(self, job: WorkerRoundJob) -> float | None:
-        """Return how many seconds a worker process may take to train its clients in one round.
-
-        Return None (no limit) if the scenario sets no time limit per client (`client.timeout_s`).
-        """
-        if self.timeout_s is None or not job.list_tasks_with_clients():
+        if self.timeout_s is None:
             return None
-        # The limit is generous, so that the worker has time to find slow clients itself. The worker first trains the
-        # clients in batches, and after a timeout one by one.
-        return TIMEOUT_MARGIN_S + 3 * self.timeout_s * sum(len(clients) for _, clients in job.list_tasks_with_clients())
+        return self._compute_time_limit(sum(len(clients) for _, clients in job.list_tasks_with_clients()))
+
+    def _compute_time_limit(self, clients: int) -> float | None:
+        """Return the seconds that a host may take for so many clients, or None without `client.timeout_s`."""
+        if self.timeout_s is None or not clients:
+            return None
+        # The limit is generous, so that the host has time to find slow clients itself. It first trains the clients in
+        # batches, and after a timeout one by one.
+        return TIMEOUT_MARGIN_S + 3 * self.timeout_s * clients
+
+    def _count_loss_and_replace(self, job: WorkerRoundJob, lost: LostError) -> int:
+        """Report and replace a lost host. Return how often it was lost in this round."""
+        self._losses[job.host, job.round] += 1
+        attempts = self._losses[job.host, job.round]
+        self._report_notice(str(lost), lost.kind, job)
+        self.hosts.replace(job.host)
+        self._report_notice(
+            f"{self.hosts.name(job.host)} was replaced (attempt {attempts} of {MAX_ATTEMPTS})", "retry", job
+        )
+        return attempts
 
     def _replace_host(self, job: WorkerRoundJob, lost: LostError) -> None:
         """Replace a lost worker process. If it is lost repeatedly, search for the clients that crash it.
@@ -356,13 +323,7 @@ class WorkerPoolGrid(NodeGrid):
         ClusterLostError, CapacityError : the host was lost `MAX_ATTEMPTS` times, and no client is the cause.
         """
         self.has_lost_state = self.stateful
-        self._losses[job.host, job.round] += 1
-        attempts = self._losses[job.host, job.round]
-        self._report_notice(str(lost), lost.kind, job)
-        self.hosts.replace(job.host)
-        self._report_notice(
-            f"{self.hosts.name(job.host)} was replaced (attempt {attempts} of {MAX_ATTEMPTS})", "retry", job
-        )
+        attempts = self._count_loss_and_replace(job, lost)
         # A timeout would happen again on a retry, so search for its cause at once.
         if attempts < MAX_ATTEMPTS and lost.kind != "timeout":
             return
@@ -388,9 +349,9 @@ class WorkerPoolGrid(NodeGrid):
         limit = None if self.timeout_s is None else TIMEOUT_MARGIN_S + self.timeout_s
         for call, clients in job.list_tasks_with_clients():
             for client in clients.tolist():
-                reference = self.train_single_client(job, call, client)
+                reference = self.hosts.call(job.host, "train_single_client", self.hosts.pack_one(call), client)
                 try:
-                    self.hosts.wait(reference, job.host, f"train client {client} alone", limit)
+                    self.hosts.wait_for_result_copy(reference, job.host, f"train client {client} alone", limit)
                 except LostError as lost:
                     if lost.kind in ("timeout", "hung"):
                         text = f"took longer than {self.timeout_s} s (client.timeout_s), and its host had to be killed"
@@ -406,12 +367,12 @@ class WorkerPoolGrid(NodeGrid):
     def replace_lost_hosts(self) -> None:
         """Wait for the worker processes to finish their pending work, and replace those that have died or frozen."""
         self.has_lost_state = self.stateful
-        self.published = []
+        self.published, self._shared_round = [], None
         jobs, self._jobs = self._jobs, {}
         for host, job in sorted(jobs.items()):
             try:
                 # A host handles calls in order, so the next call would have to wait for this one anyway.
-                self.hosts.wait(job.reference, host, "finish", self._compute_job_time_limit(job))
+                self.hosts.wait_for_result_copy(job.reference, host, "finish", self._compute_job_time_limit(job))
             except LostError as lost:
                 self._report_notice(str(lost), lost.kind, job)
                 self._lost.add(host)
@@ -427,29 +388,47 @@ class WorkerPoolGrid(NodeGrid):
         If a worker dies, it is replaced and the call is retried, provided that the worker stored no client state.
         """
         self.check_client_state_not_lost(method)
-        shares = [{node: arguments[node] for node in nodes if node in arguments} for nodes in self.nodes_by_host]
+        shares = {
+            host: {node: arguments[node] for node in nodes if node in arguments}
+            for host, nodes in enumerate(self.nodes_by_host)
+            if nodes
+        }
         # Start all calls before waiting for the first.
-        calls = [self.hosts.call(host, "call_nodes", method, share) for host, share in enumerate(shares)]
-        results: dict[int, Any] = {}
-        for host, reference in enumerate(calls):
+        calls = {host: self.hosts.call(host, "call_nodes", method, share) for host, share in shares.items()}
+        results = self._wait_for_calls(calls, method, lambda host: ("call_nodes", method, shares[host]))
+        self.has_lost_state = False
+        return dict(sorted(item for by_node in results.values() for item in by_node.items()))
+
+    def call_hosts(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+        """Call a method of the given hosts in parallel, and return the results by host."""
+        self.check_client_state_not_lost(method)
+        calls = {
+            host: self.hosts.call(host, "call_host", method, parcel)
+            for host, parcel in self.hosts.pack(arguments).items()
+        }
+        return self._wait_for_calls(
+            calls, method, lambda host: ("call_host", method, self.hosts.pack_one(arguments[host]))
+        )
+
+    def _wait_for_calls(
+        self, calls: Mapping[int, Any], doing: str, repeat: Callable[[int], tuple[Any, ...]]
+    ) -> dict[int, Any]:
+        """Return each host's result. A lost host without client state is replaced, and gets the call `repeat`."""
+        results = {}
+        for host, reference in sorted(calls.items()):
             for attempt in range(1, MAX_ATTEMPTS + 1):
                 try:
-                    results.update(self.hosts.wait_for_result_copy(reference, host, method))
+                    results[host] = self.hosts.wait_for_result_copy(reference, host, doing)
                     break
                 except LostError as lost:
                     self.notice(str(lost), kind=lost.kind, host=f"host-{host}")
                     # With a wait limit, the run is ending, and a new host would have nothing to save.
-                    if self.stateful or attempt == MAX_ATTEMPTS or self.hosts.limit_s is not None:
+                    if self._keeps_state(host) or attempt == MAX_ATTEMPTS or self.hosts.limit_s is not None:
                         self._lost.add(host)
-                        raise HostLostError(f"{lost}, during {method}") from lost
+                        raise HostLostError(f"{lost}, during {doing}") from lost
                     self.hosts.replace(host)
-                    reference = self.hosts.call(host, "call_nodes", method, shares[host])
-        self.has_lost_state = False
-        return dict(sorted(results.items()))
-
-    def pick_one_node_per_host(self) -> list[int]:
-        """Return the first node (group of clients) of each worker process."""
-        return [nodes[0] for nodes in self.nodes_by_host if nodes]
+                    reference = self.hosts.call(host, *repeat(host))
+        return results
 
     def set_wait_timeout(self, limit_s: float) -> None:
         """Limit every later wait for a worker process to `limit_s` seconds."""
@@ -465,11 +444,15 @@ class WorkerPoolGrid(NodeGrid):
             "training": self.hosts.training,
         }
 
+    def count_placements(self) -> dict[str, int]:
+        """Return how often a client has trained on another host than its node's."""
+        return {"moved_clients": self.moved_clients}
+
     def get_device_name(self) -> str:
         """Return `cpu`, or the model names of the GPUs on which the clients train."""
         if self.device == "cpu":
             return "cpu"
-        calls = [self.hosts.call(host, "get_gpu_name") for host in range(len(self.nodes_by_host))]
+        calls = [self.hosts.call(host, "get_gpu_name") for host in range(self.num_hosts)]
         return ", ".join(
             sorted({self.hosts.wait_for_result_copy(call, host, "name its GPU") for host, call in enumerate(calls)})
         )

@@ -769,7 +769,8 @@ def combine_node_replies(
     sums = {}
     for name, request in asked.items():
         shape = (shapes or {}).get(request.of)
-        total = request.combine_replies([part[name] for part in parts], size if shape is None else prod(shape), buffers)
+        replies = [part[name] for part in parts if name in part]  # See `add_sums_on_arrival`.
+        total = request.combine_replies(replies, size if shape is None else prod(shape), buffers)
         sums[name] = total if shape is None else total.reshape((*total.shape[:-1], *shape))
     return sums
 

@@ -176,6 +176,7 @@ class Reply:
         vectors.
     jobs : in asynchronous training, the job number of each of `clients`, which are then in no fixed order.
     postponed : the jobs that failed when they were trained ahead of their arrival. They have no stored update.
+    added_bytes : the size of the sums that are missing here, because they were added to those of the first reply.
 
     Examples
     --------
@@ -193,3 +194,4 @@ class Reply:
     scalars: tuple[npt.NDArray[np.float32], ...] = ()
     jobs: tuple[int, ...] = ()
     postponed: tuple[int, ...] = ()
+    added_bytes: int = 0

@@ -63,6 +63,9 @@ class EvaluationConfig:
     """The fraction of the clients, drawn at random, that never train. They are removed from every cohort, and the
     strategy sees a population without them. Their metrics are reported separately, as client_<metric>_held_out and
     personal_<metric>_held_out."""
+    update_variance: bool = field(default=True, metadata=ADDED_LATER)
+    """Report the metric `update_variance` in every round. Unless the strategy gives all clients the same weight, it
+    needs one more float64 sum of the model's size from every node. `false` saves its memory and time."""
     hooks: tuple[AnyEvaluationHook, ...] = field(default=(), metadata=ADDED_LATER)
     """Your own functions that add metrics to each evaluation, such as `[{name: ./backdoor.py:success_rate}]`. See
     [the guide](how-to/custom-strategy.md#evaluation-hooks)."""
@@ -98,7 +101,7 @@ class HostGroup:
     resources: Annotated[Mapping[str, Annotated[float, Gt(0)]], MinLen(1)]
     """The custom Ray resources that each of these workers requires, for example {phones: 1}."""
     hosts: Count = 1
-    """The number of Ray workers among which these client groups (nodes) are divided."""
+    """The number of Ray workers that train the clients of these nodes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,17 +116,16 @@ class MultiprocessEngine:
     """The number of groups (nodes) into which the clients are divided. It sets the order in which updates are summed,
     and so affects rounding. The default is min(4, clients)."""
     hosts: Count | Literal["auto"] | None = None
-    """The number of worker processes, from 1 to `nodes`; `auto` is one per core. The default is min(2, nodes). On GPUs,
-    the default and `auto` are one per GPU."""
+    """The number of worker processes; `auto` is one per core. It does not affect results. The default is min(2, nodes).
+    On GPUs, the default and `auto` are one per GPU."""
     device: Device | None = field(default=None, metadata=ADDED_LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU."""
     deterministic: bool = field(default=True, metadata=ADDED_LATER)
     """Whether GPU training is reproducible. `false` allows nondeterministic kernels, TF32 and cuDNN's autotuner."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if there are more worker processes (`hosts`) than client groups (`nodes`)."""
-        if isinstance(self.hosts, int) and self.nodes is not None and self.hosts > self.nodes:
-            yield "hosts", f"must not exceed the number of nodes ({self.nodes}), got {self.hosts}"
+        """Yield nothing, because the options cannot contradict each other."""
+        yield from ()
 
     if TYPE_CHECKING:  # Names of release 0.2.
         problems = find_problems
@@ -144,8 +146,8 @@ class RayEngine:
     """The number of groups (nodes) into which the clients are divided. It sets the order in which updates are summed,
     and so affects rounding. The default is min(4, clients)."""
     hosts: Count | Literal["auto"] | None = None
-    """The number of Ray workers, from 1 to `nodes`. `auto` is one per core. The default is min(2, nodes). On GPUs, the
-    default and `auto` are as many workers as the GPUs allow."""
+    """The number of Ray workers; `auto` is one per core of the cluster. It does not affect results. The default is
+    min(2, nodes). On GPUs, the default and `auto` are as many workers as the GPUs allow."""
     device: Device | None = field(default=None, metadata=ADDED_LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU, or `cuda` if
     `gpus_per_host` is above 0."""
@@ -177,8 +179,6 @@ class RayEngine:
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for Ray options that are invalid or contradict each other."""
-        if isinstance(self.hosts, int) and self.nodes is not None and self.hosts > self.nodes:
-            yield "hosts", f"must not exceed the number of nodes ({self.nodes}), got {self.hosts}"
         if self.gpus_per_host > 1 and self.gpus_per_host != int(self.gpus_per_host):
             yield "gpus_per_host", f"must be a whole number if it is above 1, got {self.gpus_per_host}"
         if {"CPU", "GPU", "memory"} & set(self.resources):
@@ -200,9 +200,6 @@ class RayEngine:
         for k, group in enumerate(self.classes):
             if {"CPU", "GPU", "memory"} & set(group.resources):
                 yield f"classes.{k}.resources", RESERVED_RESOURCES_MESSAGE
-            if group.hosts > len(group.nodes):
-                text = f"must not exceed the number of nodes in this class ({len(group.nodes)}), got {group.hosts}"
-                yield f"classes.{k}.hosts", text
             for node in group.nodes:
                 if node in group_of_node:
                     yield (
@@ -244,7 +241,8 @@ class AutoEngine:
     """The number of groups (nodes) into which the clients are divided. It sets the order in which updates are summed,
     and so affects rounding. The default is min(4, clients)."""
     hosts: Count | Literal["auto"] | None = None
-    """The number of worker processes, if several are used: 1 to `nodes`. The default is one per core or GPU."""
+    """The number of worker processes, if several are used. `auto` is one per core or GPU. The default is the same, but
+    on a CPU no more than a round can keep busy and the RAM can hold."""
     device: Device | None = field(default=None, metadata=ADDED_LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU, or `cuda` if
     `gpus_per_host` is above 0."""

@@ -71,6 +71,7 @@ class MultiRoundBackend(NodeGrid):
         )  # Each reply has a float64 sum.
         self._block_rounds = min(FIRST_BLOCK_ROUNDS, self._max_block_rounds)
         self.nodes_run_by_host = {"host-0": [*range(hosts.num_nodes)]}
+        self.num_hosts = hosts.num_hosts
         self._results: dict[int, PrecomputedRound] = {}
 
     def send_training_tasks(self, work: RoundWork) -> PendingTrainingTasks:
@@ -116,9 +117,9 @@ class MultiRoundBackend(NodeGrid):
         """
         return self._hosts.call_nodes(method, arguments)
 
-    def pick_one_node_per_host(self) -> list[int]:
-        """Return the number of one node on each worker (host), so that every worker can be called once."""
-        return self._hosts.pick_one_node_per_host()
+    def call_hosts(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+        """Call a method of some hosts, and return the results by host."""
+        return self._hosts.call_hosts(method, arguments)
 
     def replace_lost_hosts(self) -> None:
         """Replace the workers that failed, and discard the results of future rounds that were computed in advance."""

@@ -15,6 +15,7 @@ from tests.combinations.cases import Result, change, run, validate
 from tests.combinations.features import list_features
 from tests.combinations.features.strategies import PLAIN
 from tests.combinations.held_out import check_held_out_clients_change_nothing
+from tests.engine.scattering import scattering_clients
 
 TRAJECTORY = ("train_loss", "bytes_up", "bytes_down", "virtual_s")
 
@@ -137,9 +138,9 @@ def check_batching_only_rounds(case, whole, generator):
 
 
 def check_processes_equal_serial(case, whole, generator):
-    nodes = case.scenario["engine"]["nodes"]
-    scenario = change(case.scenario, {"engine.kind": "processes", "engine.hosts": min(2, nodes)})
-    assert whole.find_differences(Result(fedsim.run(scenario, out="processes"))) == []
+    scenario = change(case.scenario, {"engine.kind": "processes", "engine.hosts": 3})
+    with scattering_clients(case.seed, as_if_large=generator.random() < 0.5):
+        assert whole.find_differences(Result(fedsim.run(scenario, out="processes"))) == []
 
 
 def check_comparison_equals_single_runs(case, whole, generator):

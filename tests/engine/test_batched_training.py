@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +11,9 @@ import pytest
 
 import fedsim
 from fedsim.api import read
+from fedsim.backends.placement import assign_nodes_to_hosts
 from fedsim.backends.ray import hosts as ray_hosts
-from fedsim.backends.worker_pool_grid import WorkerPoolGrid, assign_nodes_to_hosts
+from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 from fedsim.engine.run.run import execute_run
 
 SIZES = (3, 17, 8, 1, 30, 12, 5, 9)
@@ -106,14 +106,14 @@ def test_nodes_move_between_hosts_unless_clients_have_state(
     strategy: str, moves: bool, two_hosts: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[dict[str, list[int]]] = []
-    gather = WorkerPoolGrid.gather_replies
+    collect = WorkerPoolGrid.collect
 
-    def watched(grid: WorkerPoolGrid, message_ids: Sequence[str]) -> Any:
-        contents = gather(grid, message_ids)
+    def watched(grid: WorkerPoolGrid, sent: Any) -> Any:
+        replies = collect(grid, sent)
         seen.append(grid.nodes_run_by_host)
-        return contents
+        return replies
 
-    monkeypatch.setattr(WorkerPoolGrid, "gather_replies", watched)
+    monkeypatch.setattr(WorkerPoolGrid, "collect", watched)
     source = scenario(tmp_path, "linear", rounds=8, strategy={"name": strategy})
     source |= {"participation": {"kind": "uniform", "size": 5}}
     fedsim.run(source | {"engine": two_hosts | {"nodes": 6}}, out=tmp_path / "run")

@@ -58,10 +58,10 @@ def test_no_model_passes_through_driver(cluster: str, tmp_path: Path, monkeypatc
     passed: list[int] = []
     send, collect = RayGrid.send_job, RayGrid._wait_for_job_result
 
-    def counted_send(self: Any, job: Any) -> Any:
+    def counted_send(self: Any, job: Any, parcel: Any) -> Any:
         passed.append(len(ray.cloudpickle.dumps(job.calls)))
         assert all(isinstance(reference, ray.ObjectRef) for reference in self.published)
-        return send(self, job)
+        return send(self, job, parcel)
 
     def counted_collect(self: Any, job: Any) -> Any:
         replies, seconds, published = collect(self, job)

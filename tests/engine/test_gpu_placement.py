@@ -1,13 +1,16 @@
 """The number of GPU hosts, their share of a GPU, and `--device` on a machine without CUDA. None needs a GPU."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yaml
 
 from fedsim.backends.gpus import GpuPlacement, place_hosts_on_gpus
 from fedsim.clients import gpu
-from fedsim.engine.run.gpu_hosts import place_hosts_on_ray_gpus, report_idle_gpus
+from fedsim.engine.experiment import build_experiment
+from fedsim.engine.run.gpu_hosts import place_hosts_on_ray_gpus
+from fedsim.engine.run.host_count import report_idle_gpus
 from fedsim.scenario import RayEngine, from_dict, scenario_hash
 from fedsim.scenario.sections import get_requested_device
 from tests.commands import fedsim
@@ -18,14 +21,14 @@ SCENARIO = {"name": "a", "rounds": 1, "data": {"dataset": "digits", "clients": 4
 @pytest.mark.parametrize(
     ("gpus", "nodes", "hosts", "gpus_per_host", "expected"),
     [
-        ([1], 4, None, 1, GpuPlacement(1, 1, 1, 0)),
-        ([2], 4, None, 0, GpuPlacement(2, 1, 1, 0)),
-        ([2], 4, None, 0.5, GpuPlacement(4, 0.5, 0.5, 0)),
-        ([2], 2, None, 0.5, GpuPlacement(2, 1, 0.5, 0)),
-        ([2], 4, None, 0.6, GpuPlacement(2, 1, 0.6, 0)),
-        ([1], 4, 3, 0, GpuPlacement(3, 0.3333, 0.3333, 0)),
-        ([8], 4, None, 0, GpuPlacement(4, 1, 1, 4)),
-        ([3, 3, 3], 8, None, 2, GpuPlacement(3, 2, 1, 3)),
+        ([1], 4, None, 1, GpuPlacement(1, 1, 1)),
+        ([2], 4, None, 0, GpuPlacement(2, 1, 1)),
+        ([2], 4, None, 0.5, GpuPlacement(4, 0.5, 0.5)),
+        ([2], 2, None, 0.5, GpuPlacement(2, 1, 0.5)),
+        ([2], 4, None, 0.6, GpuPlacement(2, 1, 0.6)),
+        ([1], 4, 3, 0, GpuPlacement(3, 0.3333, 0.3333)),
+        ([8], 4, None, 0, GpuPlacement(4, 1, 1)),
+        ([3, 3, 3], 8, None, 2, GpuPlacement(3, 2, 1)),
     ],
 )
 def test_hosts_fill_and_spread_over_gpus(gpus, nodes, hosts, gpus_per_host, expected):
@@ -38,21 +41,21 @@ def test_gpus_on_machines_without_the_other_resources_do_not_count():
     assert place_hosts_on_gpus(machines, 4, 2, resources={"big": 1}).reserved_gpus == 0.5
 
 
-def test_idle_gpus_are_reported_with_the_number_of_nodes_that_uses_them():
-    notices = []
-    for gpus in (4, 8):
-        report_idle_gpus(place_hosts_on_gpus([{"GPU": gpus}], 4), 4, lambda text, **_: notices.append(text))
-    (notice,) = notices
-    assert "engine.nodes: 8" in notice
+@pytest.mark.parametrize(("lane_size", "is_reported"), [(1, False), (2, False), (500, True)])
+def test_idle_gpus_are_reported_with_the_number_of_nodes_that_uses_them(lane_size, is_reported):
+    experiment = build_experiment(from_dict(SCENARIO | {"data": {"dataset": "digits", "clients": 16}}))
+    grid, notices = SimpleNamespace(device="cuda", num_hosts=8, call_hosts=lambda *_: {0: lane_size}), []
+    report_idle_gpus(experiment, grid, lambda text, **_: notices.append(text))
+    assert ["engine.nodes: 8" in notice for notice in notices] == [True] * is_reported
 
 
 @pytest.mark.parametrize(
     ("gpus", "options", "expected"),
     [
         (0, {"device": "auto"}, None),
-        (2, {"device": "auto"}, GpuPlacement(2, 1, 1, 0)),
-        (2, {"hosts": "auto", "gpus_per_host": 0.6}, GpuPlacement(2, 1, 0.6, 0)),
-        (2, {"hosts": 2, "gpus_per_host": 0.5}, GpuPlacement(2, 0.5, 0.5, 1)),  # One GPU is left to other runs.
+        (2, {"device": "auto"}, GpuPlacement(2, 1, 1)),
+        (2, {"hosts": "auto", "gpus_per_host": 0.6}, GpuPlacement(2, 1, 0.6)),
+        (2, {"hosts": 2, "gpus_per_host": 0.5}, GpuPlacement(2, 0.5, 0.5)),  # One GPU is left to other runs.
     ],
 )
 def test_placement_on_a_cluster(gpus, options, expected, monkeypatch):
@@ -60,7 +63,7 @@ def test_placement_on_a_cluster(gpus, options, expected, monkeypatch):
     monkeypatch.setattr("ray.nodes", lambda: [{"Alive": True, "Resources": resources}])
     monkeypatch.setattr("ray.cluster_resources", lambda: resources)
     monkeypatch.setattr("fedsim.backends.ray.autoscaler.read_autoscaler_status", lambda: None)
-    assert place_hosts_on_ray_gpus(RayEngine(address="auto", **options), 4, pytest.fail) == expected
+    assert place_hosts_on_ray_gpus(RayEngine(address="auto", **options), 4, 4, pytest.fail) == expected
 
 
 def test_the_device_keys_change_no_hash_and_cpu_overrides_gpus_per_host():

@@ -69,16 +69,15 @@ def source(tmp_path: Path) -> dict[str, Any]:
 
 
 def on_hosts(source: dict[str, Any], hosts: int) -> tuple[Any, EvaluationOnWorkers, list[int]]:
-    """Return an experiment, its evaluation with each node posing as a host, and the hosts that each call reached."""
+    """Return an experiment, its evaluation with one host posing as several, and the hosts that each call reached."""
     experiment, reached = build_experiment(read(source, {})), []
 
     class Grid(SerialGrid):
-        def pick_one_node_per_host(self) -> list[int]:
-            return [*range(hosts)]
+        num_hosts = hosts
 
-        def call_nodes(self, method: str, arguments: Any) -> dict[int, Any]:
+        def call_hosts(self, method: str, arguments: Any) -> dict[int, Any]:
             reached.append(len(arguments))
-            return super().call_nodes(method, arguments)
+            return super().call_hosts(method, arguments)
 
     return experiment, EvaluationOnWorkers(experiment, Grid(experiment.build_host_plan(), experiment.data, 8)), reached
 
@@ -134,7 +133,7 @@ def test_an_evaluation_is_shared_if_that_is_faster(source: dict[str, Any], monke
 def test_a_shared_evaluation_counts_the_time_of_all_hosts(source: dict[str, Any]) -> None:
     _, shared, _ = on_hosts(source, 8)
     answer = EvaluationChunkResults([], seconds=100.0)
-    shared._grid.call_nodes = lambda _, calls: dict.fromkeys(calls, answer)
+    shared._grid.call_hosts = lambda _, calls: dict.fromkeys(calls, answer)
     shared.run(None, 8)
     shared.record_duration(0.0)
     assert shared.should_evaluate_on_hosts()

@@ -14,7 +14,7 @@ import pytest
 
 import fedsim
 from fedsim.backends.ray import hosts as ray_hosts
-from fedsim.backends.ray import transport
+from fedsim.backends.ray.transport import ObjectStorePacker
 from fedsim.backends.shared_memory import SharedArrayRef, SharedMemory, SharedMemoryReader
 
 READ = """
@@ -80,8 +80,8 @@ def test_shared_memory_and_object_store_equal_serial(
     strategy: str, hosts: int, cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     posts: list[int] = []
-    post = transport.write_large_records
-    monkeypatch.setattr(transport, "write_large_records", lambda shared, large: (posts.append(1), post(shared, large)))
+    store = ObjectStorePacker._store
+    monkeypatch.setattr(ObjectStorePacker, "_store", lambda *arguments: posts.append(1) or store(*arguments))
     scenario = {
         "name": "sharing",
         "rounds": 5,
@@ -94,7 +94,7 @@ def test_shared_memory_and_object_store_equal_serial(
     found = {fedsim.run(scenario, out=tmp_path / "serial").summary["params_sha256"]}
     engine = {"kind": "ray", "hosts": hosts, "address": cluster}
     found.add(fedsim.run(scenario | {"engine": engine}, out=tmp_path / "sharing").summary["params_sha256"])
-    assert len(posts) == 5
+    assert not posts
     monkeypatch.setattr(ray_hosts, "has_shared_memory", lambda: False)
     found.add(fedsim.run(scenario | {"engine": engine}, out=tmp_path / "store").summary["params_sha256"])
     assert len(posts) == 5

@@ -116,10 +116,10 @@ def build_faulty_host_class(fault: str) -> type[Host]:
         def __init__(self, *arguments: Any) -> None:
             super().__init__(*arguments)
             trainer: Trainer = self.trainer
-            lanes = trainer.train_lanes
+            train = trainer.train_order
 
-            def faulty_train_lanes(params: Any, clients: Any, round: int, *rest: Any, **named: Any) -> Any:
-                if round == bad_round and bad in clients:
+            def faulty_train_order(order: Any) -> Any:
+                if order.round == bad_round and bad in order.clients:
                     if fault == "kills":
                         os.kill(os.getpid(), signal.SIGKILL)
                     while True:
@@ -127,9 +127,9 @@ def build_faulty_host_class(fault: str) -> type[Host]:
                             time.sleep(600.0)
                         except Exception:  # Ignore the timeout's exception, like a client that is stuck in native code.
                             continue
-                return lanes(params, clients, round, *rest, **named)
+                return train(order)
 
-            trainer.train_lanes = faulty_train_lanes  # type: ignore[method-assign]
-            trainer.lane_splitter = None  # Turn off streamed training, so that all lanes go through `lanes`.
+            trainer.train_order = faulty_train_order  # type: ignore[method-assign]
+            trainer.lane_splitter = None  # Turn off streamed training, so that all lanes go through `train`.
 
     return FaultyHost

@@ -132,18 +132,18 @@ def test_host_that_dies_before_reply_is_read_is_replaced(
     # its sums are large, and stay with the host until they are read
     model = {"model": {"name": "mlp", "hidden": [512]}}
     killed: list[int] = []
-    opened = WorkerProcessPool._unpack_result
+    opened = WorkerProcessPool.read
 
-    def unread(hosts: WorkerProcessPool, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
-        if not copy and not killed:  # the answer to a round's messages
+    def unread(hosts: WorkerProcessPool, host: int, parcel: Any, *, copy: bool = False) -> Any:
+        if not killed:
             killed.append(hosts.processes[host].pid)
             os.kill(killed[0], signal.SIGKILL)
             hosts.reader.unmap_segment(killed[0])
             while Path(f"/proc/{killed[0]}/fd/0").exists():
                 time.sleep(0.01)
-        return opened(hosts, answer, host, copy=copy)
+        return opened(hosts, host, parcel, copy=copy)
 
-    monkeypatch.setattr(WorkerProcessPool, "_unpack_result", unread)
+    monkeypatch.setattr(WorkerProcessPool, "read", unread)
     alone = fedsim.run(build_scenario(strategy, **model), out=tmp_path / "alone")
     run = execute_run(read(build_scenario(strategy, **model, engine=TWO), {}), out=tmp_path / "a" / "run")
     assert killed

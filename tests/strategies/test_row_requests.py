@@ -7,9 +7,7 @@ import pytest
 
 import fedsim
 from fedsim import conformance
-from fedsim.backends.processes.work_stealing import merge_split_task_replies
-from fedsim.core import ClientRows, FedsimError, Reply
-from fedsim.core.aggregation_requests import combine_node_replies
+from fedsim.core import FedsimError
 
 from . import row_rules
 from .scripted import population, run_scripted
@@ -63,17 +61,6 @@ def test_selected_rows_and_dots_arrive_in_client_order_through_messages(nodes):
             expected += (0.05 * i + 0.1 * np.tanh((i + 1) * deltas[round, i] @ stored[i])) * deltas[round, i]
         stored[cohort] = deltas[round, cohort]
     np.testing.assert_allclose(found[-1], expected, atol=1e-6)
-
-
-def test_rows_of_a_node_that_was_split_over_hosts_are_all_kept():
-    pieces = [Reply(0, 1, np.array([i]), {"rows": np.array([[i, 10.0 * i]])}) for i in (0, 2)]
-    other = {"rows": np.array([[1.0, 10.0]])}
-    (whole,) = merge_split_task_replies(pieces)
-    assert combine_node_replies([whole.sums, other], {"rows": ClientRows()}, 1)["rows"].tolist() == [
-        [0.0],
-        [10.0],
-        [20.0],
-    ]
 
 
 def test_hosts_give_the_serial_results_with_crashes_and_compression(tmp_path, two_hosts):

@@ -6,7 +6,7 @@ import os
 import pickle
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
@@ -22,7 +22,7 @@ from fedsim.backends.host import HostSettings
 from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.backends.processes.transport import PickledValueWithArrays, SharedMemoryPacker
 from fedsim.backends.shared_memory import SharedMemoryReader
-from fedsim.backends.worker_pool_grid import LostError, format_host_name, suggest_memory_savings
+from fedsim.backends.worker_pool import LostError, format_host_name, read_parcel, suggest_memory_savings
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import attach_class_source_code
 from fedsim.system.process_resources import count_oom_kills
@@ -89,6 +89,7 @@ class WorkerProcessPool:
     """
 
     machines = 1
+    shares_memory = True
 
     def __init__(
         self,
@@ -121,12 +122,17 @@ class WorkerProcessPool:
         """Return the name of a worker process for log messages, such as `host-1 (nodes 1, 3)`."""
         return format_host_name(host, self.nodes_of[host])
 
-    def call(self, host: int, method: str, *arguments: Any) -> int:
-        """Start a method call in a worker process, and return the call's number to pass to `wait`."""
-        return self.send(host, method, self.packer.pickle_without_shared_memory_write(arguments))
+    def pack(self, values: Mapping[int, Any]) -> dict[int, PickledValueWithArrays]:
+        """Return a parcel for each host. A large array is written to shared memory once."""
+        return dict(zip(values, self.packer.write([*values.values()]), strict=True))
 
-    def send(self, host: int, method: str, packed: PickledValueWithArrays) -> int:
-        """Start a call to a worker process with arguments that are already serialized. Return the call's number."""
+    def pack_one(self, value: Any) -> PickledValueWithArrays:
+        """Return a parcel, and keep the earlier ones valid."""
+        return self.packer.pickle_without_shared_memory_write(value)
+
+    def call(self, host: int, method: str, *arguments: Any) -> int:
+        """Start a method call in a worker process, and return the call's number to wait for."""
+        packed = self.pack_one(arguments)
         number, handle = next(self._call_numbers), self.processes[host]
         with get_stop_signals().defer_signals(), suppress(OSError):  # A host that has ended is detected in `wait`.
             while handle.consumed_calls:
@@ -134,12 +140,14 @@ class WorkerProcessPool:
             handle.connection.send_bytes(pickle.dumps((number, method, packed)))
         return number
 
-    def wait(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> Any:
-        """Wait for the result of a call to a worker process. Raise LostError if the worker dies, freezes or times out.
-
-        The result's arrays lie in shared memory, and the worker's next call overwrites them.
-        """
-        return self._unpack_result(self._wait_for_result(reference, host, doing, limit_s), host, copy=False)
+    def wait_for_result_copy(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> Any:
+        """Wait for the result of a call. Raise LostError if the worker process dies, freezes or times out."""
+        succeeded, content = self._wait_for_result(reference, host, doing, limit_s)
+        if succeeded:
+            return read_parcel(content, SharedMemoryReader(), self.name(host), copy=True)
+        if isinstance(content, FedsimError):
+            raise content
+        raise ClusterLostError(f"{self.name(host)} failed: {content}")
 
     def _wait_for_result(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> tuple[bool, Any]:
         handle = self.processes[host]
@@ -165,20 +173,13 @@ class WorkerProcessPool:
         handle.consumed_calls.add(reference)
         return handle.answers[reference]
 
-    def _unpack_result(self, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
-        succeeded, content = answer
-        if not succeeded:
-            if isinstance(content, FedsimError):
-                raise content
-            raise ClusterLostError(f"{self.name(host)} failed: {content}")
-        try:
-            return content.read(self.reader, copy=copy)
-        except (OSError, ValueError) as error:
-            raise LostError("host-lost", f"{self.name(host)} was lost before its reply was read ({error})") from error
+    def read(self, host: int, parcel: PickledValueWithArrays, *, copy: bool = False) -> Any:
+        """Open a host's parcel of replies. Without `copy`, its next replies overwrite the arrays."""
+        return read_parcel(parcel, self.reader, self.name(host), copy=copy)
 
-    def wait_for_result_copy(self, reference: int, host: int, doing: str) -> Any:
-        """Wait for the result of a call to a worker process, and return a copy that later calls cannot overwrite."""
-        return self._unpack_result(self._wait_for_result(reference, host, doing), host, copy=True)
+    def release(self, host: int) -> None:
+        """Stop mapping a host's replies into this process."""
+        self.reader.unmap_segment(self.processes[host].pid)
 
     def replace(self, host: int) -> None:
         """Kill a worker process if it is still running, and start a new one without client state."""

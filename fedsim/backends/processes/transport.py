@@ -10,7 +10,7 @@ from __future__ import annotations
 import pickle
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -25,24 +25,35 @@ BufferKey = tuple[int, int]
 """The address and byte size of an array in this process, which identify it."""
 
 
+class RemoteArray(Protocol):
+    """The location of an array outside shared memory."""
+
+    def fetch(self) -> Bytes:
+        """Return the array, or raise OSError."""
+
+
 @dataclass(frozen=True)
 class PickledValueWithArrays:
-    """A pickled value with its arrays stored separately, each either as bytes or as a location in shared memory."""
+    """A parcel: a pickled value with its arrays stored separately, each either as bytes or as a location."""
 
     body: bytes
-    arrays: tuple[SharedArrayRef | bytes, ...]
+    arrays: tuple[SharedArrayRef | RemoteArray | bytes, ...]
 
-    def read(self, reader: SharedMemoryReader, *, copy: bool = False) -> Any:
-        """Unpickle a value that another process sent through shared memory.
-
-        Unless `copy` is true, the value's arrays are valid only until the sender writes to that memory again.
+    def read(self, reader: SharedMemoryReader, *, copy: bool = False, loads: Callable[..., Any] = pickle.loads) -> Any:
+        """Unpickle the value. Without `copy`, its arrays are valid only until the sender writes to its memory again.
 
         Raises
         ------
         OSError, ValueError : the sender has ended, so its memory cannot be read.
         """
-        buffers: list[Any] = [buffer if isinstance(buffer, bytes) else reader.read(buffer) for buffer in self.arrays]
-        return pickle.loads(self.body, buffers=[bytes(buffer) for buffer in buffers] if copy else buffers)
+        buffers = [_read_buffer(array, reader) for array in self.arrays]
+        return loads(self.body, buffers=[bytes(buffer) for buffer in buffers] if copy else buffers)
+
+
+def _read_buffer(array: SharedArrayRef | RemoteArray | bytes, reader: SharedMemoryReader) -> Any:
+    if isinstance(array, bytes):
+        return array
+    return reader.read(array) if isinstance(array, SharedArrayRef) else array.fetch()
 
 
 class SharedMemoryPacker:
@@ -60,9 +71,11 @@ class SharedMemoryPacker:
     >>> packer.close()
     """
 
+    inline_bytes = INLINE_BYTES
+
     def __init__(self) -> None:
-        self._shared = SharedMemory() if has_shared_memory() else None
-        self._shared_refs: dict[BufferKey, SharedArrayRef] = {}
+        self._shared, self._has_shared_memory = SharedMemory(), has_shared_memory()
+        self._shared_refs: dict[BufferKey, SharedArrayRef | RemoteArray] = {}
         self._live_arrays: list[Bytes] = []
 
     def write(self, values: Sequence[Any], dumps: Callable[..., bytes] = pickle.dumps) -> list[PickledValueWithArrays]:
@@ -75,13 +88,25 @@ class SharedMemoryPacker:
             _get_array_address_and_size(buffer): buffer
             for _, arrays in pickled
             for buffer in arrays
-            if buffer.nbytes > INLINE_BYTES
+            if buffer.nbytes > self.inline_bytes
         }
         # Keep the arrays alive, so that their addresses are not reused.
         self._shared_refs, self._live_arrays = {}, list(large.values())
-        if large and self._shared is not None:
-            self._shared_refs = dict(zip(large, self._shared.write(self._live_arrays), strict=True))
+        if large:
+            self._shared_refs = dict(zip(large, self._store(self._live_arrays), strict=False))
         return [self._build_pickled_value_with_arrays(body, arrays) for body, arrays in pickled]
+
+    def _store(self, arrays: Sequence[Bytes]) -> Sequence[SharedArrayRef | RemoteArray]:
+        """Store the arrays, and return their locations. There are none if the system has no shared memory."""
+        return self._shared.write(arrays) if self._has_shared_memory else ()
+
+    def write_and_forget(
+        self, values: Sequence[Any], dumps: Callable[..., bytes] = pickle.dumps
+    ) -> list[PickledValueWithArrays]:
+        """Like `write`, but let the original arrays be freed."""
+        parcels = self.write(values, dumps)
+        self._shared_refs, self._live_arrays = {}, []
+        return parcels
 
     def pickle_without_shared_memory_write(self, value: Any) -> PickledValueWithArrays:
         """Pickle a value for another process, without writing to the shared memory.
@@ -100,8 +125,7 @@ class SharedMemoryPacker:
     def close(self) -> None:
         """Release the shared memory segment through which this process sends large arrays to other processes."""
         self._shared_refs, self._live_arrays = {}, []
-        if self._shared is not None:
-            self._shared.close()
+        self._shared.close()
 
 
 def _pickle_with_buffers(value: Any, dumps: Callable[..., bytes]) -> tuple[bytes, list[Bytes]]:

@@ -14,76 +14,18 @@ import sys
 import threading
 import time
 import traceback
-from collections import deque
-from collections.abc import Callable, Mapping, Sequence
 from multiprocessing.connection import Connection
-from typing import Any, ClassVar
+from typing import Any
 
 from fedsim.backends.heartbeat import HEARTBEAT_S
-from fedsim.backends.host import Host, HostSettings
-from fedsim.backends.host_factory import create_host
-from fedsim.backends.processes.transport import PickledValueWithArrays, SharedMemoryPacker
+from fedsim.backends.host_worker import Worker as Worker
+from fedsim.backends.processes.transport import SharedMemoryPacker
 from fedsim.backends.shared_memory import SharedMemoryReader
 from fedsim.clients import gpu
-from fedsim.core import ClientData, FedsimError
-from fedsim.core.errors import HostLostError
+from fedsim.core import FedsimError
 from fedsim.system.signals import EXIT_CODES
 
 PR_SET_PDEATHSIG = 1
-RETAINED_PHASES = 2
-"""The number of phases whose publications stay in shared memory. Other hosts may still read the previous phase."""
-
-
-class Worker:
-    """Trains clients inside a worker process. The main process calls this object's public methods remotely."""
-
-    host_type: ClassVar[Callable[..., Host]] = staticmethod(create_host)
-
-    def __init__(self, plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> None:
-        self.host = self.host_type(plan, data, nodes)
-        self._published: deque[SharedMemoryPacker] = deque()
-
-    def report_startup(self) -> str:
-        """Confirm to the main process that this worker has started. Return a description of how it trains clients."""
-        return self.host.trainer.describe()
-
-    def get_gpu_name(self) -> str:
-        """Return the model name of the GPU that this worker process uses."""
-        return gpu.get_gpu_name()
-
-    def handle_all(
-        self, calls: Sequence[Any], published: Sequence[PickledValueWithArrays]
-    ) -> tuple[list[Any], float, list[PickledValueWithArrays]]:
-        """Run this worker's training tasks for one round.
-
-        Return the replies, the seconds taken, and the location of what the nodes publish for other workers. That stays
-        in shared memory, so it never passes through the main process.
-        """
-        try:
-            # A new reader for each phase, because the next publications lie in other memory.
-            received = [packed.read(SharedMemoryReader()) for packed in published]
-        except (OSError, ValueError) as error:
-            raise HostLostError(
-                f"cannot read the neighbors' models: the worker that held them was lost ({error})"
-            ) from error
-        replies, seconds, publications = self.host.handle_all(calls, received)
-        if not publications:
-            return replies, seconds, []
-        self._published.append(SharedMemoryPacker())
-        while len(self._published) > RETAINED_PHASES:
-            self._published.popleft().close()
-        return replies, seconds, list(self._published[-1].write([publications]))
-
-    def train_single_client(self, node: int, content: Any, client: int) -> None:
-        """Train one client of a task as a trial, to find out whether it crashes this worker process."""
-        self.host.train_single_client(node, content, client)
-
-    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method on this worker's nodes (groups of clients), and return the results by node.
-
-        `arguments` maps each node to its arguments. Nodes without an entry are skipped.
-        """
-        return self.host.call_nodes(method, arguments)
 
 
 def serve(connection: Connection, heartbeat_fd: int) -> None:
@@ -110,8 +52,8 @@ def serve(connection: Connection, heartbeat_fd: int) -> None:
                 worker, answer = worker_class(plan, data, nodes), None
             else:
                 answer = getattr(worker, method)(*arguments)
-            (reply,) = packer.write([answer])  # This overwrites the previous reply, which the driver no longer needs.
-            message = pickle.dumps((number, True, reply))
+            (reply,) = packer.write_and_forget([answer])  # The driver has copied the previous answer.
+            message, answer = pickle.dumps((number, True, reply)), None
         # Includes SystemExit from user code, because the driver is waiting for an answer.
         except BaseException as error:
             message = pickle.dumps((number, False, _make_error_picklable(error)))

@@ -114,8 +114,9 @@ def choose_number_of_hosts(
     capacity_timeout_s: float,
     notice: Callable[..., None] | None,
     grow: bool = True,
+    at_most: int | None = None,
 ) -> int:
-    """Return how many hosts (Ray actors) to start. There is at most one host per node (group of clients).
+    """Return how many hosts (Ray actors) to start.
 
     If `requested` is "auto" and the Ray cluster is too small for one host per node, the function asks Ray's autoscaler
     for more machines. It waits until all hosts fit or the autoscaler stops adding machines, and then stops asking.
@@ -130,13 +131,15 @@ def choose_number_of_hosts(
     capacity_timeout_s : the longest wait in seconds. After that time, the hosts that fit are used.
     notice : called with a message every few seconds during the wait.
     grow : if false, return as soon as one host fits, also with an autoscaler.
+    at_most : the largest number of hosts. The default is one per node.
 
     Raises
     ------
     CapacityError : no host fits after `capacity_timeout_s` seconds.
     """
+    at_most = num_nodes if at_most is None else at_most
     if requested != "auto":
-        return min(requested, num_nodes)
+        return min(requested, at_most)
     if num_nodes == 0:
         return 0
     if 0 < gpus_per_host < 1:  # A fraction cannot span two GPUs, so a host with 0.6 uses up a whole one.
@@ -146,7 +149,7 @@ def choose_number_of_hosts(
     others = [{**base_needs, **host_class.resources} for host_class in classes for _ in range(host_class.hosts)]
     fits, shortage = _count_hosts_that_fit_cluster(needed, others)
     if fits >= num_nodes or (fits > 0 and (not grow or autoscaler.read_autoscaler_status() is None)):
-        return min(fits, num_nodes)
+        return min(fits, at_most)
     began = reported = time.monotonic()
     with autoscaler.requesting_resources([*others, *[needed] * num_nodes]):
         growth = autoscaler.ClusterGrowthMonitor()
@@ -157,7 +160,7 @@ def choose_number_of_hosts(
             now = time.monotonic()
             timed_out = now - began >= capacity_timeout_s
             if fits >= num_nodes or (fits > 0 and (finished or timed_out)):
-                return min(fits, num_nodes)
+                return min(fits, at_most)
             if timed_out:
                 raise CapacityError(
                     f"the Ray cluster cannot run any host (worker process): {shortage}; add a machine, or wait longer "

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 from uuid import uuid4
 
 import numpy as np
@@ -17,18 +16,20 @@ from ray.exceptions import ActorUnavailableError, GetTimeoutError, OutOfMemoryEr
 from ray.experimental import internal_kv
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from fedsim.backends import flower_record_pickling, worker_pool_grid
+from fedsim.backends import worker_pool_grid
 from fedsim.backends.grid import NoticeCallback
-from fedsim.backends.heartbeat import HEARTBEAT_S, WAIT_NOTICE_S, HeartbeatTimer
-from fedsim.backends.host_factory import create_host
+from fedsim.backends.heartbeat import WAIT_NOTICE_S, HeartbeatTimer
+from fedsim.backends.processes.transport import PickledValueWithArrays, SharedMemoryPacker
 from fedsim.backends.ray import cluster as ray_cluster
 from fedsim.backends.ray import version_check
-from fedsim.backends.shared_memory import SharedArrayRef, SharedMemory, SharedMemoryReader, has_shared_memory
-from fedsim.backends.worker_pool_grid import LostError, format_host_name, suggest_memory_savings
+from fedsim.backends.ray.actor import HostActor
+from fedsim.backends.ray.transport import ObjectStorePacker
+from fedsim.backends.shared_memory import SharedMemory, SharedMemoryReader, has_shared_memory
+from fedsim.backends.worker_pool import LostError, format_host_name, read_parcel, suggest_memory_savings
 from fedsim.clients import gpu
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import attach_class_source_code
-from fedsim.system.process_resources import count_oom_kills, read_command_line, read_free_ram
+from fedsim.system.process_resources import count_oom_kills, read_command_line
 
 HEARTBEAT_READ_TIMEOUT_S = 2.0
 """Time limit for reading a heartbeat from the cluster's control service."""
@@ -44,76 +45,6 @@ class ClusterMachine(NamedTuple):
     address: str
     free_ram: int
     nodes: list[int]
-
-
-class HostActor:
-    """The base class of the Ray actors that train clients.
-
-    An actor delegates the training to a `Host` object, and sends heartbeats so that the main process can detect a
-    frozen actor.
-    """
-
-    host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
-
-    def __init__(self, plan: Any, data: Any, nodes: Sequence[int], heartbeat_key: str) -> None:
-        flower_record_pickling.register_record_picklers()
-        threading.Thread(target=_send_heartbeats, args=(heartbeat_key,), daemon=True).start()
-        self.shared, self.reader, self.shares_memory = SharedMemory(), SharedMemoryReader(), False
-        self._free_ram = read_free_ram()
-        self._failure: Exception | None = None
-        try:
-            self.host = self.host_type(plan, data, nodes)
-        except (
-            Exception
-        ) as error:  # raised by `report_startup`, because Ray drops the type of an error in a constructor
-            self._failure = error
-
-    def report_startup(self) -> tuple[str, int, str, int]:
-        """Confirm that this Ray actor has started, or raise the error that prevented its start.
-
-        Return a description of how the actor trains clients, its process id, Ray's id of its machine, and the free RAM.
-        """
-        if self._failure is not None:
-            raise self._failure
-        return self.host.trainer.describe(), os.getpid(), ray.get_runtime_context().get_node_id(), self._free_ram
-
-    def get_gpu_name(self) -> str:
-        """Return the model name of the GPU that this actor uses."""
-        return gpu.get_gpu_name()
-
-    def can_read_shared_memory(self, shared_ref: SharedArrayRef, expected: bytes) -> bool:
-        """Return whether this Ray actor can read the main process's shared memory.
-
-        The actor tries to read test bytes that the main process has written there.
-        """
-        try:
-            self.shares_memory = has_shared_memory() and self.reader.read(shared_ref).tobytes() == expected
-        except (OSError, ValueError):
-            self.shares_memory = False
-        return self.shares_memory
-
-    def read_software_versions(self) -> dict[str, str]:
-        """Return the versions of Python and of the packages that this actor uses."""
-        return version_check.read_software_versions()
-
-    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method on this actor's nodes (groups of clients), and return the results by node.
-
-        `arguments` maps each node to its arguments. Nodes without an entry are skipped.
-        """
-        results: dict[int, Any] = self.host.call_nodes(method, arguments)
-        return results
-
-
-def _send_heartbeats(heartbeat_key: str) -> None:
-    """Send heartbeats by increasing a counter in Ray's key-value store. The counter stops if this process freezes."""
-    beats = 0
-    while True:
-        beats += 1
-        # The control service may only be busy. If the cluster is gone, Ray ends this process.
-        with suppress(Exception):
-            internal_kv._internal_kv_put(heartbeat_key, str(beats), overwrite=True)
-        time.sleep(HEARTBEAT_S)
 
 
 class RayActorPool:
@@ -165,6 +96,7 @@ class RayActorPool:
         """The hosts that can read the driver's shared memory."""
         self.reader = SharedMemoryReader()
         self._test_memory = SharedMemory()
+        self._local_packer, self._remote_packer = SharedMemoryPacker(), ObjectStorePacker()
         self._free_ram: dict[str, int] = {}
         self._departed_before: dict[int, int] = {}
         self.actors = [self._start_actor(host) for host in range(len(nodes_of))]
@@ -181,6 +113,32 @@ class RayActorPool:
         """The number of machines on which the run's Ray actors are running."""
         return len({node for _, node in self._pid_and_node_id.values()})
 
+    @property
+    def shares_memory(self) -> bool:
+        """Whether all hosts can read the driver's shared memory, and thus each other's."""
+        return len(self.local_hosts) == len(self.actors)
+
+    def pack(self, values: Mapping[int, Any]) -> dict[int, PickledValueWithArrays]:
+        """Return a parcel for each host. A large array is stored once in shared memory, and once for other machines."""
+        parcels: dict[int, PickledValueWithArrays] = {}
+        for is_local, packer in ((True, self._local_packer), (False, self._remote_packer)):
+            hosts = [host for host in values if (host in self.local_hosts) == is_local]
+            parcels.update(zip(hosts, packer.write([values[host] for host in hosts]), strict=True))
+        return parcels
+
+    def pack_one(self, value: Any) -> PickledValueWithArrays:
+        """Return a parcel that a host on any machine can read."""
+        return self._remote_packer.pickle_without_shared_memory_write(value)
+
+    def read(self, host: int, parcel: Any, *, copy: bool = False) -> Any:
+        """Open a host's parcel of replies. A host on another machine sends the replies themselves."""
+        is_packed = isinstance(parcel, PickledValueWithArrays)
+        return read_parcel(parcel, self.reader, self.name(host), copy=copy) if is_packed else parcel
+
+    def release(self, host: int) -> None:
+        """Stop mapping a host's replies into this process."""
+        self.reader.unmap_segment(self._pid_and_node_id[host][0])
+
     def list_machines(self) -> list[ClusterMachine]:
         """Return the machines on which this run has Ray actors, each with its free RAM and its client groups."""
         machines: dict[str, ClusterMachine] = {}
@@ -191,14 +149,14 @@ class RayActorPool:
         return list(machines.values())
 
     def call(self, host: int, method: str, *arguments: Any) -> Any:
-        """Start a method call in a Ray actor, and return the object reference to pass to `wait`."""
+        """Start a method call in a Ray actor, and return the object reference to wait for."""
         self._cluster.check()
         try:
             return getattr(self.actors[host], method).remote(*arguments)
         except OSError as error:
             raise self._build_connection_error(error) from error
 
-    def wait(self, reference: Any, host: int, doing: str, limit_s: float | None = None) -> Any:
+    def wait_for_result_copy(self, reference: Any, host: int, doing: str, limit_s: float | None = None) -> Any:
         """Wait for the result of a call to a Ray actor (host), and return the result.
 
         During a long wait, a message is logged every few seconds. `doing` is a verb phrase for that message, which says
@@ -239,13 +197,6 @@ class RayActorPool:
                     "hung", f"{self.name(host)} is frozen: no heartbeat for {worker_pool_grid.HEARTBEAT_TIMEOUT_S:g} s"
                 )
 
-    def wait_for_result_copy(self, reference: Any, host: int, doing: str) -> Any:
-        """Wait for the result of a call to a Ray actor, and return a result that later calls cannot overwrite.
-
-        Ray never overwrites a result, so this method does not need to copy it.
-        """
-        return self.wait(reference, host, doing)
-
     def _build_connection_error(self, error: OSError) -> ClusterLostError:
         """Return the exception that reports a broken connection to Ray.
 
@@ -272,6 +223,8 @@ class RayActorPool:
             ray.kill(actor, no_restart=True)
         self.actors = []
         self._test_memory.close()
+        self._local_packer.close()
+        self._remote_packer.close()
 
     def _build_heartbeat_key(self, host: int) -> str:
         return f"fedsim-pulse-{self._token}-{host}"

@@ -47,7 +47,6 @@ from fedsim.core import (
 )
 from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.client_clustering import ClusteredStrategy
-from fedsim.core.client_hooks import overrides
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.contracts import WEIGHT, Ids, Parameters, RuleState
 from fedsim.core.flower_project import read_flower_project
@@ -340,12 +339,8 @@ class Experiment:
 
     @property
     def can_train_on_any_host(self) -> bool:
-        """Whether any worker can train any client with the same result, so that idle workers can take over clients."""
-        # Split tasks would add up the statistics of changed uploads in another order.
-        changes_uploads = self.uplink_compression_settings or any(
-            overrides(h, "before_upload") for h in self.client_hooks
-        )
-        return self.trainer.clients_per_call == 1 and not self.has_client_state and not changes_uploads
+        """Whether a client may train on another host than its node's. Flower's strategies have a node per client."""
+        return not isinstance(self.scenario.strategy, StockFlowerStrategy)
 
     @property
     def rescales_stored_updates(self) -> bool:
@@ -511,6 +506,7 @@ class Experiment:
             RuleStrategy,
             num_nodes=nodes,
             has_rounded_memories=bool(self.client_stored_vector_names) and scenario.memory.dtype != "float32",
+            measures_variance=scenario.evaluate.update_variance,
             stores_updates=self.stores_updates,
             learning_rates=scenario.client.get_lr if self.rescales_stored_updates else None,
             layout=trainer.layout,

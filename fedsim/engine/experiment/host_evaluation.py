@@ -29,7 +29,7 @@ class EvaluationOnWorkers:
 
     def __init__(self, experiment: Experiment, grid: NodeGrid) -> None:
         self._experiment, self._grid = experiment, grid
-        self._hosts = grid.pick_one_node_per_host()
+        self._hosts = [*range(grid.num_hosts)]
         self._shortest_s = inf
         self._saved_s = 0.0
 
@@ -77,7 +77,7 @@ class EvaluationOnWorkers:
     def _evaluate_on(self, hosts: list[int], job: EvaluationJob, count: int) -> list[EvaluationChunkResults]:
         boundaries = [count * part // max(1, len(hosts)) for part in range(len(hosts) + 1)]
         calls = {host: (job, range(*ends)) for host, ends in zip(hosts, pairwise(boundaries), strict=True)}
-        results = self._grid.call_nodes("evaluate", calls)
+        results = self._grid.call_hosts("evaluate", calls)
         return [results[host] for host in hosts]
 
     @cached_property

@@ -114,7 +114,9 @@ def average_custom_metrics(statistics: Mapping[str, float]) -> dict[str, float]:
 
 def count_reply_bytes(replies: Iterable[Reply]) -> int:
     """Return the bytes of the arrays, such as summed client updates, that the nodes sent to the server."""
-    return sum(array.nbytes for reply in replies for array in (*reply.sums.values(), reply.clients))
+    return sum(
+        reply.added_bytes + sum(part.nbytes for part in (*reply.sums.values(), reply.clients)) for reply in replies
+    )
 
 
 def measure_estimated_client_weight_error(diagnostics: Diagnostics, population: Population) -> dict[str, float]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from concurrent.futures import Executor, Future
-from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from time import perf_counter
@@ -34,7 +33,7 @@ from fedsim.participation.buffered.statistics import summarize_staleness
 from fedsim.server.base import RoundResult, ServerState, ServerStrategy
 from fedsim.server.collusion import add_common_row
 from fedsim.server.probe import BiasVarianceProbe
-from fedsim.server.strategy import RuleStrategy, decode_replies
+from fedsim.server.strategy import RuleStrategy
 
 EvaluationResult = tuple[dict[str, float], float, Vectors]
 """The metrics of an evaluation, the seconds that it took, and the scores of the evaluated clients."""
@@ -156,9 +155,6 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         If a client failed and the scenario has `on_client_error: fail`, raise an error.
         """
         rule = self.experiment.scenario.strategy.rule
-        if rule is not None and rule.stores_updates and not rule.linear:
-            # Such a rule may read from the nodes, and a worker's next answer overwrites its replies in shared memory.
-            replies = replace(replies, replies=deepcopy(decode_replies(replies.replies)))
         outcome = self.call_and_record_duration("step_s", self.strategy.step, round, replies.replies)
         tolerated = ("non-finite",) if rule is not None and rule.tolerates_non_finite else ()
         self.check_client_failures(round, [failure for failure in outcome.failures if failure.kind not in tolerated])

@@ -9,6 +9,7 @@ import numpy as np
 from fedsim.clients import gpu
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.build_from_scenario import is_main_thread
+from fedsim.engine.run.host_count import count_busy_hosts, count_hosts_that_fit_ram, estimate_participation
 from fedsim.models.huggingface import HuggingFace
 from fedsim.scenario import AutoEngine, MultiprocessEngine, RayEngine, SerialEngine
 from fedsim.scenario.sections import to_serial_engine
@@ -42,7 +43,10 @@ def choose_engine(
         return ray, f"ray at {asked.address}, because engine.address is set; without it the run uses this machine"
     on_gpu = experiment.device == "cuda"
     unit, units = ("GPU", len(gpu.list_visible_gpus())) if on_gpu else ("core", count_usable_cores())
-    hosts = min(nodes, asked.hosts if isinstance(asked.hosts, int) else units)
+    hosts = min(experiment.data.num_clients, asked.hosts if isinstance(asked.hosts, int) else units)
+    if asked.hosts is None and not on_gpu and hosts > nodes:
+        busy = count_busy_hosts(experiment, experiment.trainer.kernel_choice.lane_size)
+        hosts = max(nodes, min(hosts, busy, count_hosts_that_fit_ram(experiment)))
     serial = replace(to_serial_engine(asked), nodes=nodes)
     processes = MultiprocessEngine(nodes=nodes, hosts=hosts, device=asked.device, deterministic=asked.deterministic)
     if experiment.scenario.client.timeout_s is not None and not is_main_thread():
@@ -51,7 +55,7 @@ def choose_engine(
             f"processes x {hosts}: client.timeout_s needs a main thread, and this run is in another thread",
         )
     if hosts == 1:
-        only = unit if units == 1 else "node" if nodes == 1 else "host"
+        only = unit if units == 1 else "host" if asked.hosts == 1 else "client per round"
         return serial, f"serial: there is only one {only}, so more processes would not help"
     if on_gpu:
         return processes, f"processes x {hosts} on {min(hosts, units)} of {units} GPUs; {{kind: serial}} is one process"
@@ -69,10 +73,7 @@ def choose_engine(
 def estimate_training_seconds(experiment: Experiment) -> float:
     """Estimate the seconds that a run's training takes on one core, to within a factor of about three."""
     scenario, data = experiment.scenario, experiment.data
-    probabilities = experiment.process.probabilities
-    share = np.full(data.num_clients, 0.5) if probabilities is None else probabilities  # If p_i is unknown, assume 0.5.
-    if scenario.buffered_server is not None:
-        share = np.full(data.num_clients, (scenario.buffered_server.buffer or 1) / data.num_clients)
+    share = estimate_participation(experiment)
     examples = experiment.trainer.predict_examples_per_client(np.arange(data.num_clients)).astype(float)
     steps = np.maximum(1.0, examples / max(1, scenario.client.examples_per_step))
     speed = PRETRAINED_FLOPS if isinstance(scenario.model, HuggingFace) else CORE_FLOPS

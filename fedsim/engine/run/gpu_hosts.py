@@ -39,7 +39,7 @@ def suggest_gpu(experiment: Experiment, notice: NoticeCallback) -> None:
         notice("a GPU is visible, but this run uses the CPU; add `--device cuda` to train on the GPU", kind="device")
 
 
-def place_hosts_on_local_gpus(engine: MultiprocessEngine | RayEngine, nodes: int) -> GpuPlacement:
+def place_hosts_on_local_gpus(engine: MultiprocessEngine | RayEngine, at_most: int) -> GpuPlacement:
     """Decide how many workers (hosts) to start on this machine's GPUs, and which share of a GPU each one gets.
 
     Raises
@@ -49,16 +49,17 @@ def place_hosts_on_local_gpus(engine: MultiprocessEngine | RayEngine, nodes: int
     machine = {"GPU": len(gpu.list_visible_gpus())}
     hosts = engine.hosts if isinstance(engine.hosts, int) else None
     placement = place_hosts_on_gpus(
-        [machine], nodes, hosts, engine.gpus_per_host if isinstance(engine, RayEngine) else 0.0
+        [machine], at_most, hosts, engine.gpus_per_host if isinstance(engine, RayEngine) else 0.0
     )
     _check_hosts_fit_on_gpus(placement, [machine])
     return placement
 
 
-def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, notice: NoticeCallback) -> GpuPlacement | None:
+def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, at_most: int, notice: NoticeCallback) -> GpuPlacement | None:
     """Assign the workers of a run to the GPUs of a Ray cluster. Return None if `device: auto` finds no GPU.
 
     If a GPU is required and the cluster has none yet, wait up to `engine.capacity_timeout_s` seconds for one to join.
+    An autoscaler is asked for one GPU per host, or else per node.
 
     Raises
     ------
@@ -74,7 +75,7 @@ def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, notice: NoticeCallbac
             raise CapacityError("engine.device: PyTorch finds a GPU, but Ray does not; use `engine.kind: processes`")
     hosts = engine.hosts if isinstance(engine.hosts, int) else None
     if not local and not (hosts and engine.gpus_per_host):  # The placement depends on the machines that will join.
-        max_hosts, gpus_per_host = max(1, min(hosts or nodes, nodes)), engine.gpus_per_host or 1.0
+        max_hosts, gpus_per_host = max(1, min(hosts or nodes, at_most)), engine.gpus_per_host or 1.0
         choose_number_of_hosts(
             "auto",
             max_hosts,
@@ -86,7 +87,7 @@ def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, notice: NoticeCallbac
     machines = _list_live_ray_machines()
     placement = place_hosts_on_gpus(
         machines,
-        nodes,
+        at_most,
         hosts,
         engine.gpus_per_host,
         resources=engine.resources,
@@ -96,18 +97,6 @@ def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, notice: NoticeCallbac
     if local:
         _check_hosts_fit_on_gpus(placement, machines)
     return placement
-
-
-def report_idle_gpus(placement: GpuPlacement, nodes: int, notice: NoticeCallback) -> None:
-    """Warn if some GPUs stay idle because the clients are split into too few nodes (groups) to use them all."""
-    if (
-        placement.idle_gpus
-        and placement.hosts == nodes
-        and (extra_hosts := placement.idle_gpus // max(1, int(placement.reserved_gpus)))
-    ):
-        idle = "1 GPU stays" if placement.idle_gpus == 1 else f"{placement.idle_gpus} GPUs stay"
-        text = f"{idle} idle, because each host needs a node and engine.nodes is {nodes}"
-        notice(f"{text}; set `engine.nodes: {nodes + extra_hosts}` to use every GPU", kind="device")
 
 
 def _check_hosts_fit_on_gpus(placement: GpuPlacement, machines: list[MachineResources]) -> None:

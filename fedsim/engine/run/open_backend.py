@@ -15,14 +15,14 @@ from fedsim.clients import gpu, reproducible_numerics
 from fedsim.core import PeerRule
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.loop import AnyRoundLoop
-from fedsim.engine.run.auto_engine import choose_engine
+from fedsim.engine.run.auto_engine import PRETRAINED_FLOPS, choose_engine
 from fedsim.engine.run.gpu_hosts import (
     place_hosts_on_local_gpus,
     place_hosts_on_ray_gpus,
-    report_idle_gpus,
     require_cuda_if_requested,
     suggest_gpu,
 )
+from fedsim.engine.run.host_count import reject_hosts_beyond_ram, report_idle_gpus
 from fedsim.engine.run.memory_capacity import (
     CLUSTER_RAM,
     check_cluster_ram_capacity,
@@ -43,6 +43,9 @@ if TYPE_CHECKING:
     from fedsim.backends.ray.session import RaySession
 
 log = logging.getLogger(__name__)
+
+UNKNOWN_EXAMPLE_S = 1e-3
+"""The first guess of the seconds per example, for a model whose operations do not tell."""
 
 
 @contextmanager
@@ -81,6 +84,7 @@ def open_training_backend(
 
             assert isinstance(grid, RayGrid)
             check_cluster_ram_capacity(experiment, state_estimate, grid.hosts.list_machines())
+        report_idle_gpus(experiment, grid, notice or ignore_status_message)
         grid.choice_reason, grid.predicted_memory = reason, estimate_memory_footprint(experiment, state_estimate)
         yield grid
 
@@ -131,16 +135,16 @@ def _open_multiprocess_backend(
     from fedsim.backends.processes.fork_server import ForkServer
     from fedsim.backends.processes.grid import ProcessGrid
 
-    plan, nodes = experiment.build_host_plan(memory_folder=memory_folder), experiment.num_nodes
-    requested_hosts = engine.hosts or DEFAULT_HOSTS
-    hosts = min(nodes, count_usable_cores() if requested_hosts == "auto" else requested_hosts)
+    plan, clients = experiment.build_host_plan(memory_folder=memory_folder), experiment.data.num_clients
+    requested_hosts = engine.hosts or min(DEFAULT_HOSTS, experiment.num_nodes)
+    hosts = min(clients, count_usable_cores() if requested_hosts == "auto" else requested_hosts)
     if plan.device == "cuda":
-        placement, gpus = place_hosts_on_local_gpus(engine, nodes), gpu.list_visible_gpus()
-        report_idle_gpus(placement, nodes, notice)
+        placement, gpus = place_hosts_on_local_gpus(engine, clients), gpu.list_visible_gpus()
         hosts = placement.hosts
         plan = replace(
             plan, gpu_share=placement.memory_fraction, gpus=tuple(gpus[host % len(gpus)] for host in range(hosts))
         )
+    reject_hosts_beyond_ram(hosts)
     with nullcontext(fork_server) if fork_server is not None else ForkServer() as parent:
         grid = ProcessGrid(
             plan,
@@ -148,10 +152,8 @@ def _open_multiprocess_backend(
             experiment.estimate_node_training_costs(),
             hosts,
             parent,
-            cost=experiment.trainer.predict_examples_per_client if experiment.can_train_on_any_host else None,
             notice=notice,
-            stateful=experiment.has_client_state,
-            predict=experiment.estimate_training_task_cost,
+            **_describe_training(experiment),
         )
         grid.device = plan.device
         with closing(grid):
@@ -172,17 +174,18 @@ def _open_ray_backend(
     local = engine.address == "local"
     on_gpu = (experiment.device if local else get_requested_device(engine)) != "cpu"
     nodes = experiment.num_nodes - sum(len(kind.nodes) for kind in engine.classes)
+    at_most = experiment.data.num_clients if nodes else 0
     requested_hosts = engine.hosts or min(DEFAULT_HOSTS, experiment.num_nodes)
-    cores = 1 if requested_hosts == "auto" else min(requested_hosts, experiment.num_nodes)
-    if on_gpu and local:
-        cores = place_hosts_on_local_gpus(
-            engine, nodes
-        ).hosts  # This also rejects hosts that do not fit, before Ray starts.
+    cores = 1 if requested_hosts == "auto" else min(requested_hosts, experiment.data.num_clients)
+    if on_gpu and local:  # This also rejects hosts that do not fit, before Ray starts.
+        cores = place_hosts_on_local_gpus(engine, at_most).hosts
+    if local:
+        reject_hosts_beyond_ram(cores)
     with nullcontext(ray) if ray is not None else open_ray_session(engine.address, cores, folder / "ray.log", notice):
         from fedsim.backends.ray.cluster import choose_number_of_hosts
         from fedsim.backends.ray.grid import RayGrid
 
-        placement = place_hosts_on_ray_gpus(engine, nodes, notice) if on_gpu else None
+        placement = place_hosts_on_ray_gpus(engine, nodes, at_most, notice) if on_gpu else None
         plan = experiment.build_host_plan("cpu" if placement is None else "cuda", memory_folder)
         timeout_s = engine.capacity_timeout_s
         if placement is None:
@@ -194,9 +197,9 @@ def _open_ray_backend(
                 classes=engine.classes,
                 capacity_timeout_s=timeout_s,
                 notice=notice,
+                at_most=at_most,
             )
         else:
-            report_idle_gpus(placement, experiment.num_nodes, notice)
             hosts, plan = placement.hosts, replace(plan, gpu_share=placement.memory_fraction)
         grid = RayGrid(
             plan,
@@ -208,12 +211,24 @@ def _open_ray_backend(
             classes=engine.classes,
             capacity_s=timeout_s,
             notice=notice,
-            stateful=experiment.has_client_state,
-            predict=experiment.estimate_training_task_cost,
+            **_describe_training(experiment),
         )
         grid.device = plan.device
         with closing(grid):
             yield grid
+
+
+def _describe_training(experiment: Experiment) -> dict[str, Any]:
+    """Return the arguments of `WorkerPoolGrid` from which it places nodes and clients on hosts."""
+    trainer = experiment.trainer
+    # A model that trains one client at a time may run any code, so only the first round tells its speed.
+    example_s = UNKNOWN_EXAMPLE_S if trainer.kernel_choice.lane_size == 1 else 0.0
+    return {
+        "stateful": experiment.has_client_state,
+        "count_examples": trainer.predict_examples_per_client,
+        "size": trainer.layout.size,
+        "example_s": example_s or trainer.training_flops_per_example / PRETRAINED_FLOPS,
+    }
 
 
 def create_training_loop(

@@ -305,10 +305,12 @@ class RunSession:
             if isinstance(self.checkpoint_location, RemoteCheckpointFolder) and isinstance(grid, WorkerPoolGrid):
                 # Hosts upload their own files, and their machines may lack the driver's credentials.
                 grid.call_nodes(
-                    CHECK_ACCESS, {nodes[0]: (self.checkpoint_location.parent,) for nodes in grid.nodes_by_host}
+                    CHECK_ACCESS,
+                    {nodes[0]: (self.checkpoint_location.parent,) for nodes in grid.nodes_by_host if nodes},
                 )
             self._restore_training_state(loop, self.restored_checkpoint, discard_later=not self.is_new)
             self.engine_description = grid.describe_backend_and_device()
+            stack.callback(lambda: self.engine_description.update(grid.count_placements()))
             log.info("training: %s", self.engine_description.get("training"))
             self.startup_s = time.perf_counter() - self.start_time
             try:

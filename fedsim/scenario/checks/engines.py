@@ -17,19 +17,6 @@ def check_node_count(data: Any, engine: Any) -> ProblemIterator:
         yield ("engine", "nodes"), f"must not exceed the number of clients ({data.num_clients}), got {engine.nodes}"
 
 
-@register_check("engine.hosts")
-def check_host_count(data: Any, engine: Any) -> ProblemIterator:
-    """Reject more worker processes (`engine.hosts`) than there are client groups (nodes) to run on them."""
-    # This covers the default number of nodes. The engine's config checks an explicit `engine.nodes` itself.
-    nodes = None if data.num_clients is None else min(DEFAULT_NODES, data.num_clients)
-    if isinstance(engine.hosts, int) and engine.nodes is None and nodes is not None and engine.hosts > nodes:
-        text = (
-            f"must not exceed the number of nodes ({nodes} by default), got {engine.hosts}; lower it, or set "
-            "engine.nodes"
-        )
-        yield ("engine", "hosts"), text
-
-
 @register_check("strategy.has_one_client_per_node")
 def require_node_per_client_for_flower(strategy: Any, data: Any, engine: Any) -> ProblemIterator:
     """Require one node per client for Flower's built-in strategies, which treat each node as one client."""

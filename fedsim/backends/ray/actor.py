@@ -1,0 +1,83 @@
+"""The Ray actor that is a host. It sends heartbeats, so that the driver can tell a frozen actor from a slow one."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import ray
+from ray.experimental import internal_kv
+
+from fedsim.backends.heartbeat import HEARTBEAT_S
+from fedsim.backends.host import PublishedModels
+from fedsim.backends.host_worker import Worker
+from fedsim.backends.ray import version_check
+from fedsim.backends.ray.transport import ObjectStorePacker
+from fedsim.backends.shared_memory import SharedArrayRef, has_shared_memory
+from fedsim.system.process_resources import read_free_ram
+
+FETCH_TIMEOUT_S = 120.0
+"""How long a host waits for an array from another host. Without a limit, a frozen host would block it for good."""
+
+
+class HostActor(Worker):
+    """A `Worker` that uses Ray's object store wherever shared memory does not reach."""
+
+    def __init__(self, plan: Any, data: Any, nodes: Sequence[int], heartbeat_key: str) -> None:
+        threading.Thread(target=_send_heartbeats, args=(heartbeat_key,), daemon=True).start()
+        self.shares_memory = False
+        self._free_ram = read_free_ram()
+        self._failure: Exception | None = None
+        try:
+            super().__init__(plan, data, nodes)
+        except Exception as error:  # Ray would drop the type of an error in a constructor.
+            self._failure = error
+
+    def report_startup(self) -> tuple[str, int, str, int]:
+        """Confirm that this Ray actor has started, or raise the error that prevented its start.
+
+        Return a description of how the actor trains clients, its process id, Ray's id of its machine, and the free RAM.
+        """
+        if self._failure is not None:
+            raise self._failure
+        return self.host.trainer.describe(), os.getpid(), ray.get_runtime_context().get_node_id(), self._free_ram
+
+    def can_read_shared_memory(self, shared_ref: SharedArrayRef, expected: bytes) -> bool:
+        """Return whether this actor can read the test bytes that the driver has written to its shared memory."""
+        try:
+            self.shares_memory = has_shared_memory() and self.reader.read(shared_ref).tobytes() == expected
+        except (OSError, ValueError):
+            self.shares_memory = False
+        return self.shares_memory
+
+    def read_software_versions(self) -> dict[str, str]:
+        """Return the versions of Python and of the packages that this actor uses."""
+        return version_check.read_software_versions()
+
+    def _create_network_packer(self) -> ObjectStorePacker:
+        return ObjectStorePacker(FETCH_TIMEOUT_S)
+
+    def _pack_replies(self, replies: list[Any]) -> Any:
+        return super()._pack_replies(replies) if self.shares_memory else replies
+
+    def _publish(self, publications: PublishedModels) -> Any:
+        return ray.put(publications)
+
+    def _read_publications(self, location: Any) -> PublishedModels:
+        publications: PublishedModels = location  # Ray has replaced the reference by its object.
+        return publications
+
+
+def _send_heartbeats(heartbeat_key: str) -> None:
+    """Send heartbeats by increasing a counter in Ray's key-value store. The counter stops if this process freezes."""
+    beats = 0
+    while True:
+        beats += 1
+        # The control service may only be busy. If the cluster is gone, Ray ends this process.
+        with suppress(Exception):
+            internal_kv._internal_kv_put(heartbeat_key, str(beats), overwrite=True)
+        time.sleep(HEARTBEAT_S)

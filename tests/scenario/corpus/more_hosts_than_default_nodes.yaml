@@ -1,5 +1,0 @@
-name: x
-rounds: 3
-data: {dataset: quadratic, centers: [[0.0], [2.0], [6.0]]}
-model: {name: point, init: [4.0]}
-engine: {kind: ray, hosts: 4}
