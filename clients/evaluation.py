@@ -101,6 +101,8 @@ class Evaluator:
         batch_size: int | None = None,
         sized_for: str | None = None,
         kernel: str = "sequential",
+        *,
+        earlier_kernels: bool = False,
     ) -> None:
         self.array_device = TrainingDevice(device) if isinstance(device, str) else device
         self._device = self.array_device.device
@@ -125,7 +127,7 @@ class Evaluator:
         module = build_model(config, data.input_shape, outputs, seed, tokens=targets.has_integer_inputs, fields=fields)
         share_frozen_parameters(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
         self._module, self._name = module.to(self._device), format_model_name(config, module)
-        self.use_training_kernel_speedups(kernel)
+        self.use_training_kernel_speedups(kernel, earlier=earlier_kernels)
         self.layout = build_parameter_layout(self._module, config.buffer_mode)
         self._is_custom = (
             config.is_custom_module or self._loss.is_custom
@@ -137,9 +139,9 @@ class Evaluator:
         self._cached_batches: dict[int, tuple[Tensor, Tensor]] = {}
         self._fine_tuning: tuple[LocalTrainingConfig, Trainer] | None = None
 
-    def use_training_kernel_speedups(self, kernel: str) -> None:
+    def use_training_kernel_speedups(self, kernel: str, *, earlier: bool = False) -> None:
         """Make evaluation use the same convolution speedups as the local training implementation named `kernel`."""
-        self._forward = choose_evaluation_forward_fn(self._module, kernel, self.data.input_shape)
+        self._forward = choose_evaluation_forward_fn(self._module, kernel, self.data.input_shape, earlier=earlier)
 
     @cached_property
     def batch_size(self) -> int:

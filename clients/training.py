@@ -271,6 +271,7 @@ class Trainer:
                 *common,
                 module_buffers=self._module_buffers,
                 is_custom=module_check is not None,
+                running_stats_layers=norm_layers,
                 hook_runner=runner,
             )
         if choice.is_sequential:

@@ -4,8 +4,7 @@ Calling a layer returns its output and a function that maps the gradient of the 
 That function also stores the gradient of the layer's parameter. Images always have the shape (batch, channels, height,
 width), but each convolution stores them in the memory order that suits it: channels last, or examples last.
 
-The layers in `BATCHABLE_LAYERS` can train several clients at once. Their inputs and weights then have a leading client
-axis.
+Some layers can train several clients at once. Their inputs and weights then have a leading client axis.
 """
 
 from __future__ import annotations
@@ -177,8 +176,10 @@ class Pool2x2:
         x = to_channels_last(x)
         if self.mean:
             return AutogradLayer(lambda x: functional.avg_pool2d(x, 2))(x, state)
-        y, indices = _max_pool_2x2(x)
-        return y, lambda error: _backpropagate_max_pool(error, x, indices)
+        if not state.training:
+            return max_pool_2x2_without_indices(x), lambda error: error
+        y, indices = max_pool_2x2(x)
+        return y, lambda error: backpropagate_max_pool(error, x, indices)
 
 
 @dataclass(frozen=True)
@@ -186,7 +187,7 @@ class Convolution:
     """A 2D convolution layer without bias, computed in the channels-last memory format.
 
     `weight` is an index into the model's parameters. A layer with `is_first` does not compute the gradient of its
-    input.
+    input. With `pads_sides`, the forward pass pads the left and right itself, because oneDNN is slow with wide padding.
     """
 
     weight: int
@@ -195,6 +196,7 @@ class Convolution:
     dilation: Pair
     groups: int
     is_first: bool = False
+    pads_sides: bool = False
 
     @property
     def has_no_stride_dilation_or_groups(self) -> bool:
@@ -215,7 +217,11 @@ class Convolution:
 
     def convolve(self, x: Tensor, weight: Tensor) -> Tensor:
         """Return the convolution of the images `x` with `weight`, using this layer's stride, padding and dilation."""
-        return functional.conv2d(x, weight, None, self.stride, self.padding, self.dilation, self.groups)
+        top, side = self.padding
+        if self.pads_sides:
+            x = functional.pad(x, (side, side))
+            side = 0
+        return functional.conv2d(x, weight, None, self.stride, (top, side), self.dilation, self.groups)
 
     def compute_gradients(
         self, error: Tensor, x: Tensor, weight: Tensor, wanted: tuple[bool, bool]
@@ -262,13 +268,15 @@ class PooledConvolution:
         # Convolution and pooling are several times as fast if the filters fill whole SIMD vectors.
         weight = to_channels_last(_zero_pad_tensor_axis(weight, 0, -filters % _SIMD_WIDTH))
         unpooled = layer.convolve(x, weight)
-        y, indices = _max_pool_2x2(unpooled)
+        if not state.training:
+            return max_pool_2x2_without_indices(unpooled)[:, :filters], lambda error: error
+        y, indices = max_pool_2x2(unpooled)
 
         def backward(error: Tensor) -> Tensor:
             error = _zero_pad_tensor_axis(error, 1, -filters % _SIMD_WIDTH)
             wanted = not layer.is_first, not self.sparse
             input_gradient, gradient = layer.compute_gradients(
-                _backpropagate_max_pool(error, unpooled, indices), x, weight, wanted
+                backpropagate_max_pool(error, unpooled, indices), x, weight, wanted
             )
             if self.sparse:
                 gradient = self._compute_sparse_gradient(error, indices, x, weight.shape)
@@ -342,7 +350,8 @@ class WindowConvolution:
         index, lane, examples = self._convolution.weight, state.lane_shape, x.shape[-4]
         weight, (rows, size) = state.weights[index], self._matrix
         pixels = torch.empty((*lane, 1 + prod(self._image), examples))
-        pixels[..., 0, :], pixels[..., 1:, :] = 0.0, x.flatten(-3).mT
+        pixels[..., 0, :] = 0.0
+        pixels[..., 1:, :].unflatten(-2, self._image).copy_(x.movedim(-4, -1))
         patches = pixels.index_select(-2, self._pixels).view(*lane, size, -1)
         matrix = functional.pad(weight.flatten(-4), (0, 1)).index_select(-1, self._sources).view(*lane, rows, size)
 
@@ -388,25 +397,13 @@ class PoolingAfterWindowConvolution:
             return y, lambda error: torch.empty_like(x).copy_(error / 4)
         # As a 2x2 image with very many channels, the windows use PyTorch's vectorized pooling and its rule for ties.
         image = x.as_strided((clients, size, 2, 2), (4 * size, 1, 2 * size, size))
-        y, indices = _max_pool_2x2(image)
+        y, indices = max_pool_2x2(image)
 
         def backward(error: Tensor) -> Tensor:
             error = _copy_if_strides_differ(error, strides).as_strided(y.shape, y.stride())
-            return _backpropagate_max_pool(error, image, indices).as_strided(x.shape, x.stride())
+            return backpropagate_max_pool(error, image, indices).as_strided(x.shape, x.stride())
 
         return y.as_strided(x.shape[1:], strides), backward
-
-
-BATCHABLE_LAYERS = (
-    Dense,
-    ConvolutionBias,
-    Relu,
-    Reshape,
-    AutogradLayer,
-    WindowConvolution,
-    PoolingAfterWindowConvolution,
-)
-"""The types of layers that can train several clients in one batched operation."""
 
 
 def _copy_if_strides_differ(x: Tensor, strides: tuple[int, ...]) -> Tensor:
@@ -472,13 +469,20 @@ def as_height_width_pair(value: int | Sequence[int]) -> Pair:
     return (value, value) if isinstance(value, int) else (value[0], value[-1])
 
 
-def _max_pool_2x2(x: Tensor) -> tuple[Tensor, Tensor]:
+def max_pool_2x2(x: Tensor) -> tuple[Tensor, Tensor]:
     """Apply 2x2 max pooling to channels-last images. Return the maxima and their flat indices within each image."""
     y, indices = aten.max_pool2d_with_indices.default(x, (2, 2))
     return y, indices
 
 
-def _backpropagate_max_pool(error: Tensor, x: Tensor, indices: Tensor) -> Tensor:
+def max_pool_2x2_without_indices(x: Tensor) -> Tensor:
+    """Return the maxima of `max_pool_2x2`, in less than half of the time."""
+    height, width = x.shape[2] // 2 * 2, x.shape[3] // 2 * 2
+    rows = torch.maximum(x[:, :, 0:height:2], x[:, :, 1:height:2])
+    return torch.maximum(rows[..., 0:width:2], rows[..., 1:width:2])
+
+
+def backpropagate_max_pool(error: Tensor, x: Tensor, indices: Tensor) -> Tensor:
     """Run the backward pass of 2x2 max pooling: route each gradient to the position of its maximum in `x`."""
     geometry = (2, 2), (2, 2), (0, 0), (1, 1), False
     spread: Tensor = aten.max_pool2d_with_indices_backward.default(to_channels_last(error), x, *geometry, indices)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from torch import Tensor
 
@@ -19,29 +19,91 @@ from fedsim.clients.kernels.conv_layers import (
     PooledConvolution,
     PoolingAfterWindowConvolution,
     Relu,
+    Reshape,
     WindowConvolution,
     WinogradConvolution,
 )
+from fedsim.clients.kernels.norm_layers import BatchNorm
+from fedsim.clients.kernels.strip_convolution import StripConvolution
+
+BATCHABLE_LAYERS = (
+    StripConvolution,
+    Dense,
+    ConvolutionBias,
+    Relu,
+    Reshape,
+    AutogradLayer,
+    WindowConvolution,
+    PoolingAfterWindowConvolution,
+)
+"""The types of layers that can train several clients in one batched operation."""
+
+
+@dataclass(frozen=True)
+class FoldedNorm:
+    """A batch normalization that evaluation moves into the weight and the bias of the convolution before it."""
+
+    weight: int
+    bias: int | None
+    norm: BatchNorm
+
+
+def fold_norms(layers: list[Layer], num_weights: int) -> tuple[FoldedNorm, ...]:
+    """Replace each normalization with running statistics that follows a convolution by a bias.
+
+    The indices of these biases follow those of the `num_weights` parameters, in the order of the result.
+    """
+    folded: list[FoldedNorm] = []
+    for depth in reversed(range(len(layers))):
+        match layers[depth : depth + 3]:
+            case [Convolution(weight), ConvolutionBias(bias), BatchNorm(uses_batch=False) as norm]:
+                layers[depth + 1 : depth + 3] = [ConvolutionBias(num_weights + len(folded))]
+                folded.append(FoldedNorm(weight, bias, norm))
+            case [Convolution(weight), BatchNorm(uses_batch=False) as norm, *_]:
+                layers[depth + 1] = ConvolutionBias(num_weights + len(folded))
+                folded.append(FoldedNorm(weight, None, norm))
+    return tuple(folded)
 
 
 def reorder_layers_for_speed(
-    layers: list[Layer], images: dict[int, tuple[int, ...]], weights: Sequence[Tensor]
+    layers: list[Layer],
+    images: dict[int, tuple[int, ...]],
+    weights: Sequence[Tensor],
+    *,
+    earlier: bool,
+    evaluation: bool,
 ) -> tuple[tuple[Layer, ...], int]:
-    """Speed up a convolutional network: run max pooling earlier, and use the fastest code for each convolution."""
-    # The choice of an implementation depends only on the shapes of the images and the weights.
+    """Run max pooling as early as possible, and choose the fastest code for each convolution.
+
+    Return the layers, and the position of the first one that has a parameter.
+    """
+    for depth in reversed(range(len(layers))):
+        match layers[depth : depth + 2]:
+            case [ConvolutionBias(bias), BatchNorm(uses_batch=True) as norm]:
+                layers[depth : depth + 2] = [replace(norm, bias=bias)]
     for depth in range(len(layers)):
         # Pooling first leaves a quarter of the entries to the layers that it passes.
         while layers[depth] == Pool2x2() and depth and _commutes_with_max_pool(layers[depth - 1]):
             layers[depth - 1], layers[depth] = layers[depth], layers[depth - 1]
             depth -= 1
-    first, start = next((depth, item) for depth, item in enumerate(layers) if isinstance(item, Dense | Convolution))
-    layers[first] = replace(start, is_first=True)
+    first, start = next((depth, item) for depth, item in enumerate(layers) if _has_parameters(item))
+    if isinstance(start, Dense | Convolution):
+        layers[first] = replace(start, is_first=True)
     for depth in reversed(range(len(layers))):
         if isinstance(layer := layers[depth], Convolution) and layer.has_no_stride_dilation_or_groups:
-            layers[depth:] = _choose_fastest_convolution(
-                layer, layers[depth + 1 :], images[layer.weight], weights[layer.weight]
-            )
+            rest, weight = layers[depth + 1 :], weights[layer.weight]
+            if not earlier and _are_strips_faster(layer, rest, weight, evaluation=evaluation):
+                layers[depth:] = [StripConvolution(layer), *rest[1:]]
+                continue
+            layer = replace(layer, pads_sides=not earlier and layer.padding[1] >= 2 and weight.shape[1] >= 16)
+            layers[depth:] = _choose_fastest_convolution(layer, rest, images[layer.weight], weight)
     return tuple(layers), first
+
+
+def _has_parameters(layer: Layer) -> bool:
+    if isinstance(layer, BatchNorm):
+        return layer.scale is not None or layer.shift is not None
+    return isinstance(layer, Dense | Convolution)
 
 
 def _commutes_with_max_pool(layer: Layer) -> bool:
@@ -55,13 +117,17 @@ def _is_elementwise_layer(layer: Layer) -> bool:
     return isinstance(layer, ConvolutionBias | Relu) or (isinstance(layer, AutogradLayer) and layer.elementwise)
 
 
+def _are_strips_faster(layer: Convolution, rest: list[Layer], weight: Tensor, *, evaluation: bool) -> bool:
+    filters, channels, height, width = weight.shape
+    is_narrow = min(height, width) >= 5 and filters < 16 and channels * filters <= 32
+    # The patches of the narrowest layers fit into the cache. Their window form trains as fast, with fewer calls.
+    return is_narrow and layer.is_first and rest[:1] == [Pool2x2()] and (evaluation or channels * filters > 12)
+
+
 def _choose_fastest_convolution(
     layer: Convolution, rest: list[Layer], image: tuple[int, ...], weight: Tensor
 ) -> list[Layer]:
-    """Replace a convolution layer with its fastest implementation, and return it followed by the remaining layers.
-
-    `rest` holds the layers after the convolution. A pooling layer among them may be fused with it.
-    """
+    """Return the fastest form of a convolution, followed by the layers `rest`. It may absorb their pooling."""
     if winograd.is_winograd_faster(
         weight.shape, layer.stride, layer.padding, layer.dilation, 1
     ) and winograd.has_even_height_and_width(image):

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from fedsim.clients.kernels import winograd
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
+from fedsim.clients.kernels.channels_last import ChannelsLastAdapter
 from fedsim.clients.kernels.conv_layers import (
     BackwardFunction,
     ChannelsLastCrashDetector,
@@ -30,11 +31,11 @@ from fedsim.clients.kernels.conv_layers import (
 )
 from fedsim.clients.kernels.convnet_tracing import TracedLayerSequence, trace_module_into_layer_sequence
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches
+from fedsim.clients.kernels.folded_module import fold_module
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
 from fedsim.models.modules import random_generators
-from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.restore_after_forward import restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task.losses.cross_entropy import CrossEntropy
@@ -118,7 +119,8 @@ class ConvolutionKernel(SequentialKernel):
     def _take_optimizer_step(
         self, stacked: StackedClientParameters, update: OptimizerStepSettings, x: Tensor, y: Tensor, key: int
     ) -> tuple[StackedClientParameters, Tensor]:
-        if x.shape[0] > MAX_EXAMPLES_PER_PASS:  # The gradients of the parts must be stored and summed.
+        # The gradients of the parts of a large batch must be stored and summed.
+        if len(x) > MAX_EXAMPLES_PER_PASS or self._needs_module(x):
             return super()._take_optimizer_step(stacked, update, x, y, key)
         if self._is_random:
             random_generators.seed_global_generators(key)
@@ -131,10 +133,16 @@ class ConvolutionKernel(SequentialKernel):
     def _compute_gradients(
         self, x: Tensor, y: Tensor, share: Tensor | None = None
     ) -> tuple[Tensor, Sequence[Tensor | None]]:
+        if self._needs_module(x):
+            return super()._compute_gradients(x, y, share)
         state = ForwardBackwardState([weight.detach() for weight in self._weights])
         with torch.no_grad():
             loss = self._run_forward_and_backward(x, y, state, _ONE if share is None else share)
         return loss if share is None else loss * share, [state.gradients[k] for k in range(len(self._weights))]
+
+    def _needs_module(self, x: Tensor) -> bool:
+        """Return whether this is a batch of one, for which batch normalization may have to change its mode."""
+        return len(x) == 1 and self._chain.uses_batch_statistics
 
     def _run_forward_and_backward(
         self, x: Tensor, y: Tensor, state: ForwardBackwardState, share: Tensor = _ONE
@@ -160,10 +168,14 @@ class ConvolutionKernel(SequentialKernel):
 
 @dataclass(frozen=True)
 class ConvolutionSpeedups:
-    """The speedups for a convolutional network on a CPU: the channels-last format and Winograd's algorithm."""
+    """The speedups for a convolutional network on a CPU: the channels-last format and Winograd's algorithm.
+
+    With `adapts_calls`, the module accepts channels-last images only through `ChannelsLastAdapter`.
+    """
 
     channels_last: bool
     winograd: bool
+    adapts_calls: bool = False
 
     def describe(self) -> str:
         """Return a log text that names the enabled convolution speedups, such as channels-last, if there are any."""
@@ -172,6 +184,10 @@ class ConvolutionSpeedups:
     def convert_memory_format(self, x: Tensor) -> Tensor:
         """Convert a batch of images to the channels-last memory format, if that speedup is enabled."""
         return to_channels_last(x) if self.channels_last else x
+
+    def memory_format_context(self) -> AbstractContextManager[object]:
+        """Return a context manager in which the module accepts the images of `convert_memory_format`."""
+        return ChannelsLastAdapter() if self.adapts_calls else nullcontext()
 
     def winograd_context(self) -> AbstractContextManager[object]:
         """Return a context manager in which wide convolutions use Winograd's algorithm, if that speedup is enabled."""
@@ -190,24 +206,28 @@ class OptimizedConvSequentialKernel(SequentialKernel):
     def _compute_gradients(
         self, x: Tensor, y: Tensor, share: Tensor | None = None
     ) -> tuple[Tensor, Sequence[Tensor | None]]:
-        with self._tuning.winograd_context():
+        with self._tuning.winograd_context(), self._tuning.memory_format_context():
             return super()._compute_gradients(self._tuning.convert_memory_format(x), y, share)
 
 
-def find_convolution_speedups(module: nn.Module, input_shape: tuple[int, ...]) -> ConvolutionSpeedups:
+def find_convolution_speedups(
+    module: nn.Module, input_shape: tuple[int, ...], *, earlier: bool = False
+) -> ConvolutionSpeedups:
     """Return whether a module can use the channels-last format and Winograd's algorithm in its current mode."""
     parts = [*module.modules()]
     images = len(input_shape) == 3 and any(isinstance(part, nn.Conv2d) for part in parts)
     gains = images and not any(isinstance(part, _SLOWER_WITH_CHANNELS_LAST) for part in parts)
-    safe = gains and not may_module_crash_in_channels_last(module) and _accepts_channels_last(module, input_shape)
-    return ConvolutionSpeedups(safe, winograd.has_winograd_layer(module))
+    plain = ConvolutionSpeedups(channels_last=False, winograd=winograd.has_winograd_layer(module))
+    if gains and not may_module_crash_in_channels_last(module):
+        for adapts_calls in (False,) if earlier else (False, True):
+            tuning = replace(plain, channels_last=True, adapts_calls=adapts_calls)
+            if _accepts_channels_last(module, input_shape, tuning):
+                return tuning
+    return plain
 
 
-def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> bool:
-    """Return whether a module runs safely on channels-last images and gives the same output as on ordinary ones.
-
-    In the channels-last memory format, a call of `Tensor.view` can fail, and dropout drops different entries.
-    """
+def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...], tuning: ConvolutionSpeedups) -> bool:
+    """Return whether a module runs safely on channels-last images and gives the same output as on ordinary ones."""
 
     def compute_output(prepare: Callable[[Tensor], Tensor]) -> Tensor:
         with torch.no_grad(), random_generators.restoring_generators(), restoring_module_tensors(module):
@@ -218,9 +238,10 @@ def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> b
     try:
         with ChannelsLastCrashDetector() as detector:
             expected = compute_output(torch.clone)
-        return not detector.has_unsafe_call and bool(
-            (compute_output(to_channels_last) - expected).norm() <= 1e-3 * expected.norm()
-        )
+        if detector.has_unsafe_call:
+            return False
+        with tuning.memory_format_context():
+            return bool((compute_output(to_channels_last) - expected).norm() <= 1e-3 * expected.norm())
     except Exception as error:
         if is_allocation_error(error):
             raise
@@ -228,30 +249,32 @@ def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> b
 
 
 def choose_evaluation_forward_fn(
-    module: nn.Module, kernel: str, input_shape: tuple[int, ...]
+    module: nn.Module, kernel: str, input_shape: tuple[int, ...], *, earlier: bool = False
 ) -> Callable[[Tensor], Tensor]:
     """Return the function that computes a module's output during evaluation, with the same speedups as in training.
 
     `kernel` is the name of the implementation of local training. Without speedups, the result is the module itself.
+    `earlier` is the run's `earlier_kernels`. The function reads the module's current parameters and buffers.
     """
-    chain = trace_module_into_layer_sequence(module, input_shape) if kernel == ConvolutionKernel.name else None
-    if (
-        chain is not None and not chain.has_dropout
-    ):  # Dropout that stays on in eval mode draws a mask for the whole batch.
+    chain = None
+    if kernel == ConvolutionKernel.name:
+        chain = trace_module_into_layer_sequence(module, input_shape, earlier=earlier, evaluation=True)
+    # Dropout that stays on in eval mode draws a mask for the whole batch.
+    if chain is not None and not chain.has_dropout:
 
         def run_chain(x: Tensor) -> Tensor:
-            state = ForwardBackwardState(
-                [weight.detach() for weight in list_trainable_parameters(module)], training=False
-            )
-            return torch.cat([chain.forward(part, state)[0] for part in torch.split(x, EVALUATION_PASS_SIZE)])
+            state = chain.prepare_evaluation(module)
+            parts = [x] if chain.uses_batch_statistics else torch.split(x, EVALUATION_PASS_SIZE)
+            return torch.cat([chain.forward(part, state)[0] for part in parts])
 
         return run_chain
     if kernel == OptimizedConvSequentialKernel.name:
-        tuning = find_convolution_speedups(module, input_shape)
+        tuning = find_convolution_speedups(module, input_shape, earlier=earlier)
+        forward = module if earlier else fold_module(module, input_shape)
 
         def run_tuned(x: Tensor) -> Tensor:
-            with tuning.winograd_context():
-                output: Tensor = module(tuning.convert_memory_format(x))
+            with tuning.winograd_context(), tuning.memory_format_context():
+                output = forward(tuning.convert_memory_format(x))
             return output.contiguous()
 
         return run_tuned

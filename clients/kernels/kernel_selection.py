@@ -168,7 +168,8 @@ def choose_convolution_kernel(
     # and the loss is cross-entropy. Other networks use `tuned_sequential` if a speedup applies.
     if work.lane == 1 or work.memory_saving_option is not None or work.untuned_convolutions:
         return choice
-    chain, reason = trace_module_into_layer_sequence(module, input_shape), "a chain of convolutions and dense layers"
+    chain = trace_module_into_layer_sequence(module, input_shape, earlier=work.earlier_kernels)
+    reason = "a chain of convolutions and dense layers"
     if (
         chain is not None
         and chain.is_batchable
@@ -187,7 +188,7 @@ def choose_convolution_kernel(
         return choice
     if chain is not None:
         return KernelChoice("convolution", 1, reason, chain=chain)
-    tuning = find_convolution_speedups(module, input_shape)
+    tuning = find_convolution_speedups(module, input_shape, earlier=work.earlier_kernels)
     return KernelChoice("tuned_sequential", 1, tuning.describe(), tuning=tuning) if tuning.describe() else choice
 
 

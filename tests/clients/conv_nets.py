@@ -111,3 +111,75 @@ def frozen(num_classes):
     module = classic(num_classes)
     module[0].requires_grad_(False)
     return module
+
+
+class Aliasing(Residual):
+    """Writes through a view, which a copy cannot replace."""
+
+    def forward(self, x):
+        features = self.compute_features(x)
+        features.view(len(x), -1).mul_(2)
+        return self.output(features.flatten(1))
+
+
+class Normalized(nn.Module):
+    """Batch normalization with and without pooling and bias, and on features, where a batch of one has no variance."""
+
+    def __init__(self, num_classes):
+        super().__init__()
+        self.first, self.second = nn.Conv2d(2, 8, 5, padding=2), nn.Conv2d(8, 5, 3, bias=False)
+        self.norms = nn.ModuleList([nn.BatchNorm2d(8), nn.BatchNorm2d(5, momentum=None), nn.BatchNorm1d(6, eps=0.1)])
+        self.hidden, self.output = nn.Linear(180, 6), nn.Linear(6, num_classes)
+
+    def forward(self, x):
+        x = functional.max_pool2d(functional.relu(self.norms[0](self.first(x))), 2)
+        x = functional.relu(self.norms[1](self.second(x)))
+        return self.output(self.norms[2](self.hidden(x.view(len(x), -1))).relu())
+
+
+class Functional(nn.Module):
+    """A network without layers."""
+
+    def __init__(self, num_classes):
+        super().__init__()
+        shapes = (6, 2, 3, 3), (6,), (6,), (6,), (num_classes, 6)
+        self.weights = nn.ParameterList(torch.randn(shape) for shape in shapes)
+        self.register_buffer("mean", torch.zeros(6))
+        self.register_buffer("variance", torch.ones(6))
+
+    def forward(self, x):
+        filters, bias, scale, shift, dense = self.weights
+        x = functional.conv2d(x, filters, bias, padding="same")
+        x = functional.batch_norm(x, self.mean, self.variance, scale, bias=shift, training=self.training, momentum=0.3)
+        return functional.linear(functional.max_pool2d(x.relu(), 2, ceil_mode=True).mean((2, 3)), dense)
+
+
+def normalized_unusually(num_classes):
+    """Normalization of the input, after pooling, without parameters, without buffers, untracked, and of sequences."""
+    first = nn.BatchNorm2d(2), nn.Conv2d(2, 4, 5), nn.MaxPool2d(2), nn.BatchNorm2d(4, affine=False), nn.Tanh()
+    second = nn.Conv2d(4, 7, 2), nn.BatchNorm2d(7, track_running_stats=False), nn.MaxPool2d(2, ceil_mode=True)
+    third = nn.Conv2d(7, 3, 1), nn.BatchNorm2d(3), nn.Flatten(2), nn.BatchNorm1d(3)
+    third[1].track_running_stats = False
+    return nn.Sequential(*first, *second, *third, nn.Flatten(), nn.Linear(27, num_classes))
+
+
+def normalized_windows(num_classes):
+    first = nn.Conv2d(2, 4, 5), nn.BatchNorm2d(4), nn.ReLU(), nn.MaxPool2d(2)
+    second = nn.Conv2d(4, 8, 3, 2, 1), nn.BatchNorm2d(8, affine=False), nn.ReLU6(), nn.Dropout2d(0.25)
+    return nn.Sequential(*first, *second, nn.Flatten(), nn.Linear(72, num_classes))
+
+
+class Reusing(nn.Module):
+    """Outputs with a second use, which evaluation must neither fold nor overwrite."""
+
+    def __init__(self, num_classes):
+        super().__init__()
+        self.convolutions = nn.ModuleList(nn.Conv2d(2, 2, 3, padding=1, padding_mode="reflect") for _ in range(3))
+        self.norms = nn.ModuleList(nn.BatchNorm2d(2, affine=affine) for affine in (True, True, False))
+        self.output = nn.Linear(512, num_classes)
+
+    def forward(self, x):
+        x = self.convolutions[0](x)
+        x = self.norms[1](self.convolutions[1](x + self.norms[0](x)))
+        x = functional.relu6(4 * x.relu() + x)
+        return self.output(functional.relu6(self.norms[2](self.convolutions[2](x))).view(x.size(0), -1))

@@ -71,7 +71,9 @@ def compare_evaluation(model, trainer, data):
     ("model", "shape", "forms"),
     [
         (LeNet(), (1, 28, 28), {"WindowConvolution"}),
-        (LeNet(padded=False), (3, 19, 17), {"PooledConvolution", "WindowConvolution"}),
+        (LeNet(padded=False), (3, 19, 17), {"StripConvolution", "WindowConvolution"}),
+        (LeNet(), (3, 15, 18), {"StripConvolution", "WindowConvolution"}),
+        (Cnn(channels=(14,), kernel=5, dense=()), (3, 9, 8), {"PooledConvolution"}),
         (Cnn(dense=(8,)), (3, 20, 20), {"PooledConvolution"}),
         (Cnn(channels=(32, 64), kernel=5, dense=()), (1, 28, 28), {"PooledConvolution"}),
     ],
@@ -80,9 +82,15 @@ def test_built_in_chains_agree_with_the_sequential_kernel(model, shape, forms, m
     data = ragged(shape, COUNTS)
     trainer = compare(model, "convolution", data=data)
     names = {type(layer).__name__ for layer in trainer.kernel_choice.chain.layers}
-    assert names & {"Convolution", "PooledConvolution", "WindowConvolution"} == forms
+    assert names & {"Convolution", "PooledConvolution", "StripConvolution", "WindowConvolution"} == forms
     monkeypatch.setattr(convolution, "EVALUATION_PASS_SIZE", 4)
     compare_evaluation(model, trainer, data)
+
+
+def test_strips_train_in_lanes_and_one_at_a_time(work):
+    trainer = compare(LeNet(), "convolution", work, ragged((3, 16, 17), COUNTS))
+    assert type(trainer.kernel_choice.chain.layers[0]).__name__ == "StripConvolution"
+    assert trainer.kernel_choice.is_sequential == (work.lane_bytes == 1)
 
 
 @pytest.mark.parametrize("name", ["Tutorial", "Dropping", "classic", "unusual", "deep"])
@@ -155,10 +163,12 @@ def test_a_result_does_not_depend_on_the_clients_before_it():
     [
         ("Residual", {}, (True, False)),
         ("Residual", {"width": 256}, (True, True)),
-        ("Viewing", {"width": 256}, (False, True)),
+        ("Viewing", {"width": 256}, (True, True, True)),
+        ("Masking", {}, (True, False, True)),
         ("ViewingInEval", {}, (True, False)),
         ("frozen", {}, (True, False)),
-        *((name, {}, None) for name in ("Viewing", "Masking", "Tossing", "ScalingByBatch", "hooked")),
+        *((name, {}, (True, False, True)) for name in ("Tossing", "ScalingByBatch", "hooked")),
+        ("Aliasing", {}, None),
     ],
 )
 def test_other_modules_are_tuned_only_where_that_is_safe(name, options, tuning):

@@ -10,6 +10,7 @@ import pytest
 
 import fedsim
 from fedsim.clients import training
+from fedsim.clients.kernels import convolution, kernel_selection
 from fedsim.engine.run import session
 from fedsim.engine.run.folder import write_run_metadata
 from fedsim.study.verify import verify
@@ -25,6 +26,7 @@ CASES = {
     },
     "dropout": {"model": {"name": f"{NETS}:Dropping"}},
     "residual": {"model": {"name": f"{NETS}:Residual", "width": 256}},
+    "batchnorm": {"model": {"name": f"{NETS}:Normalized", "buffers": "local"}},
     "gossip": {"model": {"name": "lenet"}, "strategy": GOSSIP},
 }
 FURTHER = [pytest.param(case, marks=pytest.mark.full) for case in CASES if case != "chain"]
@@ -94,6 +96,33 @@ def test_a_resumed_run_keeps_its_kernel(case, base, tmp_path, monkeypatch):
         assert read_kernel(resumed) == whole.summary["engine"]["training"].partition(",")[0]
         assert not verify(whole.folder).differences
     assert not verify(stored_half.folder).differences  # Its note was written again by the resumed run.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name", ["normalized_windows", *(pytest.param(name, marks=pytest.mark.full) for name in ("Viewing", "Reusing"))]
+)
+def test_a_run_from_before_the_tuned_batch_norm_keeps_its_bits(name, base, tmp_path, monkeypatch):
+    def write_metadata_without_rules(folder, *arguments):
+        write_run_metadata(folder, *arguments)
+        note = json.loads((folder / ".run.json").read_text())
+        del note["kernel_rules"]
+        (folder / ".run.json").write_text(json.dumps(note))
+
+    def force_earlier(function):
+        return lambda *arguments, **options: function(*arguments, **options | {"earlier": True})
+
+    scenario = base | {"model": {"name": f"{NETS}:{name}"}}
+    with monkeypatch.context() as earlier:
+        for owner in (kernel_selection, convolution):
+            for function in ("trace_module_into_layer_sequence", "find_convolution_speedups"):
+                earlier.setattr(owner, function, force_earlier(getattr(owner, function)))
+        earlier.setattr(convolution, "fold_module", lambda module, _: module)
+        earlier.setattr(session, "write_run_metadata", write_metadata_without_rules)
+        whole = fedsim.run(scenario, out=tmp_path / "whole")
+        half = fedsim.run(scenario, out=tmp_path / "half", rounds=2)
+    assert read_result(fedsim.resume(half.folder, rounds=4)) == read_result(whole)
+    assert read_result(fedsim.run(scenario, out=tmp_path / "new")) != read_result(whole)
 
 
 @pytest.mark.slow

@@ -418,7 +418,9 @@ class Experiment:
         if self.task is not None:
             # This explains a faulty model or loss better than building the trainer would.
             evaluator.check_model_and_loss()
-            evaluator.use_training_kernel_speedups(self.trainer.kernel_choice.kernel)
+            evaluator.use_training_kernel_speedups(
+                self.trainer.kernel_choice.kernel, earlier=scenario.client.earlier_kernels
+            )
         return evaluator
 
     @cached_property
