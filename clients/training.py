@@ -41,6 +41,8 @@ from fedsim.clients.kernels.quadratic import QuadraticHookRunner, QuadraticKerne
 from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked_mlp import MlpTrainingStepper
+from fedsim.clients.kernels.stateful_lane import StatefulLaneKernel, StatefulLaneModel, StatefulStepper
+from fedsim.clients.kernels.stateful_lane_check import choose_stateful_lanes
 from fedsim.clients.kernels.vmap import VmapTrainingStepper
 from fedsim.clients.lane_orders import LaneOrder, TrainedLanes
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
@@ -237,6 +239,8 @@ class Trainer:
             choice = choose_convolution_kernel(choice, self.work, module, shape, loss)
         if sample is None or choice.kernel == "quadratic":
             return choice
+        if self._device.type == "cuda" and self._module_check is not None and self._module_check.is_stateful:
+            choice = choose_stateful_lanes(choice, config, self.work, module, loss, *sample)
         return KernelCorrectnessCheck(
             module, loss, self._module_buffers, *sample, self._seed, self._build_kernel
         ).verify_kernel_or_choose_slower(choice)
@@ -261,6 +265,11 @@ class Trainer:
             if module_check is None
             else (module_check.running_stats_layers, module_check.unused_parameters)
         )
+        if choice.layers is not None:
+            model = StatefulLaneModel(module, self._loss, choice.layers, needs_two_examples=bool(norm_layers))
+            lanes = LaneKernel(StatefulStepper(model), *common)
+            sequential = self._build_kernel(KernelChoice("sequential", 1, choice.reason), data, work)
+            return StatefulLaneKernel(model, lanes, sequential, self._module_buffers, choice.min_batched_clients)
         if choice.chain is not None and not choice.is_sequential:
             return LaneKernel(ConvnetTrainingStepper(choice.chain), *common, runner)
         if choice.chain is not None:
@@ -662,8 +671,7 @@ class Trainer:
             adjustments = replace(adjustments, frozen=adjustments.frozen | paused)
         if isinstance(self._kernel, UserTrainingCodeKernel):
             return self._kernel.train(params, clients, round, optimizer_state, adjustments, custom_inputs)
-        # Only the sequential kernel updates buffers. The others are chosen only if the buffers are constant.
-        if self._module_buffers is None or self.kernel_choice.is_sequential:
+        if self._module_buffers is None or self.kernel_choice.updates_buffers:
             return self._kernel.train(params, clients, round, optimizer_state, adjustments)
         rows = np.broadcast_to(params[..., self.layout.size :], (len(clients), self._module_buffers.size))
         self._module_buffers.load(

@@ -58,6 +58,7 @@ class CustomModelCheckResult:
     running_stats_layers : the normalization layers that must use their running statistics for a batch of one example.
     unused_parameters : the indices of the trainable parameters that get no gradient. Only the `vmap` kernel needs them.
     stack_loss : the loss that the `stack` kernel applies to the last linear layer, if it is not the task's own.
+    is_stateful : whether only changing buffers or random draws rule out the batched kernels.
     """
 
     kernel: str
@@ -65,6 +66,7 @@ class CustomModelCheckResult:
     running_stats_layers: tuple[nn.Module, ...] = ()
     unused_parameters: frozenset[int] = frozenset()
     stack_loss: Loss | None = None
+    is_stateful: bool = False
 
 
 def check_custom_model(
@@ -112,14 +114,16 @@ def check_custom_model(
             )
         _reject_changing_model_attributes(model_name, module, x, y, loss)
         buffers.load(before)
+        is_stateful = not (edited or unbatchable)
         if changed_buffers:
             norm_layers = tuple(find_norm_layers_with_running_stats(module))
             norm_layers = () if not norm_layers or _can_train_on_one_example(module, x) else norm_layers
-            return CustomModelCheckResult(
-                "sequential", f"its buffers change during training ({', '.join(changed_buffers[:3])})", norm_layers
-            )
+            reason = f"its buffers change during training ({', '.join(changed_buffers[:3])})"
+            return CustomModelCheckResult("sequential", reason, norm_layers, is_stateful=is_stateful)
         if is_random:
-            return CustomModelCheckResult("sequential", "it draws random numbers during training")
+            return CustomModelCheckResult(
+                "sequential", "it draws random numbers during training", is_stateful=is_stateful
+            )
         if edited:
             return CustomModelCheckResult("sequential", f"its forward pass modifies {edited[0]}")
         if unbatchable:

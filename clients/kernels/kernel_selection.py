@@ -16,6 +16,7 @@ from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
 from fedsim.clients.kernels.convnet_tracing import TracedLayerSequence, trace_module_into_layer_sequence
 from fedsim.clients.kernels.convolution import ConvolutionSpeedups, find_convolution_speedups
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult
+from fedsim.clients.kernels.lane_layers import LaneLayers
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.models import Model
@@ -50,6 +51,7 @@ class KernelChoice:
     chain : the model's layers, for the `convolution` kernel.
     tuning : the speedups that the `tuned_sequential` kernel applies.
     min_batched_clients : `vmap` leaves fewer clients than this to a plain loop.
+    layers : the batch normalization and dropout of a model that trains in lanes on a GPU.
     """
 
     kernel: str
@@ -59,10 +61,16 @@ class KernelChoice:
     chain: TracedLayerSequence | None = None
     tuning: ConvolutionSpeedups | None = None
     min_batched_clients: int = 1
+    layers: LaneLayers | None = None
+
+    @property
+    def updates_buffers(self) -> bool:
+        """Whether the kernel takes and returns the module's buffers. The others are chosen only for constant ones."""
+        return self.is_sequential or self.layers is not None
 
     @property
     def is_sequential(self) -> bool:
-        """Whether clients train one at a time. Only then does training update the module's buffers."""
+        """Whether clients train one at a time."""
         return self.kernel == "sequential" or (self.kernel in TUNED_KERNELS and self.lane_size == 1)
 
 

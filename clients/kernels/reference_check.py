@@ -91,7 +91,9 @@ class KernelCorrectnessCheck:
         # A batched kernel gets a second client with a padded batch. It also gets a second step, which shows whether
         # the forward pass sees the first step through another view of the weights.
         batched = not choice.is_sequential
-        counts, steps = ([len(self.x), max(1, len(self.x) // 2)], 2) if batched else ([len(self.x)], 1)
+        # Batch normalization of only two examples would magnify rounding errors.
+        short = max(1, len(self.x) // 2) if choice.layers is None else len(self.x) - 1
+        counts, steps = ([len(self.x), short], 2) if batched else ([len(self.x)], 1)
         weights = list_trainable_parameters(self.module)
         with (
             random_generators.restoring_generators(self.x.device),
@@ -169,7 +171,7 @@ class KernelCorrectnessCheck:
         order = np.concatenate([np.arange(count) for count in counts])
         data = Partitioned(self.x.cpu().numpy(), self.y.cpu().numpy(), order, np.cumsum([0, *counts]), 0, None)
         params = _flatten_tensors(list_trainable_parameters(self.module))
-        if self.module_buffers is not None and choice.is_sequential:
+        if self.module_buffers is not None and choice.updates_buffers:
             params = torch.cat([params, self.module_buffers.read().cpu()])
         with restoring_module_tensors(self.module):
             result = self.build_kernel(choice, data, work).train(params.numpy(), np.arange(len(counts)), _ROUND)

@@ -154,6 +154,10 @@ class ModuleBuffers:
         initial = self._stored[index][3]
         return _decode_buffer(rows.reshape(-1, *initial.shape), initial)
 
+    def encode(self, index: int, values: Tensor) -> Tensor:
+        """The inverse of `decode`."""
+        return _encode_buffer(values, self._stored[index][3]).reshape(len(values), -1)
+
     def find_changed_buffers(self, before: Tensor) -> list[str]:
         """Return the names of the module's buffers that have changed since they were saved in the flat vector `before`.
 
