@@ -11,8 +11,9 @@ from contextlib import contextmanager, nullcontext
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial, reduce
+from math import prod
 from time import perf_counter
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
@@ -21,12 +22,14 @@ from torch import Tensor, nn
 from fedsim.clients import gpu
 from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.clients.evaluation_batch_size import choose_batch_size, measure_memory_per_example
+from fedsim.clients.feature_cache import CachedForward, find_cacheable_backbone
 from fedsim.clients.kernels.convolution import choose_evaluation_forward_fn
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, copy_to_tensor
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
-from fedsim.clients.training import Trainer
+from fedsim.clients.training import TRIAL_EXAMPLES, Trainer
 from fedsim.core import ClientData, Examples, FedsimError, LocalTrainingConfig, ScenarioError, TargetSpec, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
+from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.model_input_fields import find_input_fields
 from fedsim.data import QuadraticData
 from fedsim.models import Model
@@ -90,6 +93,9 @@ class Evaluator:
     ScenarioError : the data has no test set.
     """
 
+    may_cache_features: ClassVar[bool] = True
+    """Whether the features of a frozen backbone are kept. The test set must then stay the same."""
+
     def __init__(
         self,
         config: Model,
@@ -136,12 +142,35 @@ class Evaluator:
             ModuleBuffers.from_module(self._module, config.buffer_mode) if config.is_custom_module else None
         )
         self._key = rng.derive_rng_key(seed, "draws")
+        self._from_features: CachedForward | None = None
+        """How the loaded model runs, if its backbone is frozen."""
         self._cached_batches: dict[int, tuple[Tensor, Tensor]] = {}
         self._fine_tuning: tuple[LocalTrainingConfig, Trainer] | None = None
 
     def use_training_kernel_speedups(self, kernel: str, *, earlier: bool = False) -> None:
         """Make evaluation use the same convolution speedups as the local training implementation named `kernel`."""
         self._forward = choose_evaluation_forward_fn(self._module, kernel, self.data.input_shape, earlier=earlier)
+        self._kernel, self._earlier_kernels = kernel, earlier
+
+    @cached_property
+    def _cached_forward(self) -> CachedForward | None:
+        if self._earlier_kernels or not self.may_cache_features:
+            return None
+        trial = np.arange(TRIAL_EXAMPLES) % len(self._test)
+        backbone = find_cacheable_backbone(
+            self._config,
+            self._module,
+            lambda: copy_to_tensor(self._test.x[trial], self._device),
+            tuned=self._kernel in TUNED_KERNELS,
+        )
+        if backbone is None:
+            return None
+        forward = CachedForward(backbone, self._test.x.nbytes, self._device)
+        batch_bytes = 4 * prod(backbone.feature_shape) * min(self.batch_size, len(self._test))
+        return forward if batch_bytes <= forward.cache.budget else None
+
+    def _compute_output(self, x: Tensor) -> Tensor:
+        return (self._from_features or self._forward)(x)
 
     @cached_property
     def batch_size(self) -> int:
@@ -262,7 +291,7 @@ class Evaluator:
         with self._load_model_for_evaluation(params) as is_independent:
             for examples, owners in batches:
                 y = copy_to_tensor(examples.y, self._device)
-                output = self._forward(copy_to_tensor(examples.x, self._device))
+                output = self._compute_output(copy_to_tensor(examples.x, self._device))
                 clients, sizes = np.unique(owners, return_counts=True)
                 measured = self._measure_parts(output.split_with_sizes(sizes.tolist()), y, sizes)
                 measurements += zip(clients.tolist(), measured, strict=True)
@@ -283,7 +312,7 @@ class Evaluator:
         flat = as_readonly_tensor(self.array_device.move_array(models), self._device)
         *parts, buffers = torch.split(flat, [*self.layout.sizes, flat.shape[1] - self.layout.size], dim=1)
         stacks = [part.view(len(flat), *weight.shape).unbind() for part, weight in zip(parts, weights, strict=True)]
-        forward = self._forward if predict is None else partial(predict, self._module)
+        forward = self._compute_output if predict is None else partial(predict, self._module)
         loaded = None
 
         def compute_output(row: int, x: Tensor) -> Tensor:
@@ -320,7 +349,8 @@ class Evaluator:
             seed = rng.derive_rng_key(self._seed, "evaluate.personal") >> 65  # A scenario's seed also has 63 bits.
             # Frozen weights may be random, so the module needs the run's seed. Release 0.2 used the batch seed.
             model_seed = seed if work.began_in_old_release else self._seed
-            trainer = Trainer(self._config, work, self.data, model_seed, str(self._device), self._loss)
+            cached = replace(work, caches_features=True)
+            trainer = Trainer(self._config, cached, self.data, model_seed, str(self._device), self._loss)
             self._fine_tuning = work, trainer.with_training_settings(work, seed)
         return self._fine_tuning[1]
 
@@ -332,19 +362,32 @@ class Evaluator:
         losses, measured = [], []
         with self._load_model_for_evaluation(params) as is_independent:
             for number in chunks:
-                x, y = self._get_test_batch(number)
-                output = self._forward(x)
+                output, y, is_large = self._run_test_batch(number)
                 counted = self._loss.compute_example_weights(y).double()
                 losses.append(
                     torch.stack([(self._loss.compute_per_example(output, y).double() * counted).sum(), counted.sum()])
                 )
                 metric_inputs = self._loss.reshape_for_metrics(output, y)
                 measured.append([metric.measure(*metric_inputs) for metric in self.metrics])
-                is_large = x.is_cpu and x.nbytes >= LARGE_BATCH_BYTES
-                del x, output, metric_inputs  # Free large images and logits before the next batch is computed.
+                del output, metric_inputs  # Free large logits before the next batch is computed.
                 if is_large:  # The small results can fragment the heap, which then grows with the test set.
                     release_freed_memory()
             return EvaluationChunkResults([*zip(torch.stack(losses).tolist(), measured, strict=True)], is_independent())
+
+    def _run_test_batch(self, number: int) -> tuple[Tensor, Tensor, bool]:
+        """Return a test batch's outputs and targets, and whether large inputs were read for it."""
+        if self._from_features is None:
+            x, y = self._get_test_batch(number)
+            return self._forward(x), y, x.is_cpu and x.nbytes >= LARGE_BATCH_BYTES
+        rows, sizes = slice(number * self.batch_size, (number + 1) * self.batch_size), [0]
+
+        def read() -> Tensor:
+            x = copy_to_tensor(self._test.x[rows], self._device)
+            sizes.append(x.nbytes)
+            return x
+
+        output = self._from_features.run(number, read)
+        return output, copy_to_tensor(self._test.y[rows], self._device), sizes[-1] >= LARGE_BATCH_BYTES
 
     def _get_test_batch(self, number: int) -> tuple[Tensor, Tensor]:
         """Return a copy of one test batch. The batch is cached on the GPU for later evaluations if memory allows."""
@@ -383,12 +426,15 @@ class Evaluator:
             yield
 
     def _load_model(self, weights: Sequence[Tensor], values: Sequence[Tensor], buffers: Tensor) -> None:
+        # The first access tries the module, which must still have its initial values.
+        cached = self._cached_forward
         if self._is_custom:
             random_generators.seed_global_generators(self._key, self._device)
         if self._module_buffers is not None:
             self._module_buffers.load(buffers)
         for weight, value in zip(weights, values, strict=True):
             weight.copy_(value)
+        self._from_features = cached if cached is not None and cached.backbone.prepare() else None
 
 
 def convert_to_reported_metric_names(results: Mapping[str, float]) -> dict[str, float]:

@@ -7,6 +7,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from functools import cached_property, partial
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,7 @@ from fedsim.clients.custom.flat_vector_module import FlatVectorModule
 from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomTrainingInputs, UserTrainingCodeKernel
 from fedsim.clients.device_arrays import view_tensor_as_array
 from fedsim.clients.kernels import Kernel, LaneResult
+from fedsim.clients.kernels.cached_features import CachedFeaturesKernel, ClientFeatures, find_client_features
 from fedsim.clients.kernels.convolution import ConvnetTrainingStepper, ConvolutionKernel, OptimizedConvSequentialKernel
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult, check_custom_model
 from fedsim.clients.kernels.data_loading import (
@@ -177,6 +179,8 @@ class Trainer:
             )
             self._module_buffers = self._loaded.module_buffers if any(True for _ in module.buffers()) else None
         self._module_check: CustomModelCheckResult | None = None
+        self.features: ClientFeatures | None = None
+        """The features of a frozen backbone, if clients train on them."""
         if custom_work is not None and self._loaded is not None:
             self.kernel_choice = KernelChoice(UserTrainingCodeKernel.name, 1, custom_work.describe())
             self._kernel: Kernel = UserTrainingCodeKernel(
@@ -184,6 +188,7 @@ class Trainer:
             )
         else:
             self.kernel_choice = self._select_kernel()
+            self._look_for_frozen_backbone()
             self._kernel = self._build_kernel(self.kernel_choice, data, work)
         # The sequential kernel's results do not depend on the number of clients per call, so only memory limits it.
         fitting = count_clients_fitting_in_memory(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only))
@@ -245,6 +250,16 @@ class Trainer:
             module, loss, self._module_buffers, *sample, self._seed, self._build_kernel
         ).verify_kernel_or_choose_slower(choice)
 
+    def _look_for_frozen_backbone(self) -> None:
+        choice = self.kernel_choice
+        self.features = find_client_features(
+            self._config, self.module, self._data, self.work, choice, lambda: self._get_batch_for_model_check()[0]
+        )
+        if self.features is not None:
+            kernel = "sequential" if choice.tuning is None else choice.kernel
+            reason = f"{prod(self.features.backbone.feature_shape)} cached features of a frozen backbone per example"
+            self.kernel_choice = KernelChoice(kernel, 1, reason, choice.uses_backward, tuning=choice.tuning)
+
     def _get_batch_for_model_check(self) -> tuple[torch.Tensor, torch.Tensor]:
         """Return a few examples of the client with the most data, on which a custom model or loss can be tested."""
         client = int(np.argmax(self._counts))
@@ -285,16 +300,16 @@ class Trainer:
             )
         if choice.is_sequential:
             kind = SequentialKernel if choice.tuning is None else partial(OptimizedConvSequentialKernel, choice.tuning)
-            return kind(
-                module,
-                self._loss,
-                *common,
-                module_buffers=self._module_buffers,
-                is_custom=module_check is not None,
-                running_stats_layers=norm_layers,
-                uses_backward=choice.uses_backward,
-                hook_runner=runner,
-            )
+            options: dict[str, Any] = {
+                "module_buffers": self._module_buffers,
+                "is_custom": module_check is not None,
+                "running_stats_layers": norm_layers,
+                "uses_backward": choice.uses_backward,
+            }
+            whole = kind(module, self._loss, *common, **options, hook_runner=runner)
+            if self.features is None:
+                return whole
+            return CachedFeaturesKernel(self.features, whole, self._loss, *common, **options)
         if choice.kernel == "stack":
             loss = None if module_check is None else module_check.stack_loss
             return LaneKernel(MlpTrainingStepper(self.layout, loss or self._loss), *common, runner)
@@ -420,8 +435,9 @@ class Trainer:
 
     @property
     def training_flops_per_example(self) -> float:
-        """The FLOPs of the forward and the backward pass for one example."""
-        return self.flops.forward + self.flops.backward
+        """The FLOPs of the forward and the backward pass for one example, once its features are cached."""
+        flops = self.flops if self.features is None else self.features.backbone.head_flops
+        return flops.forward + flops.backward
 
     @cached_property
     def flops(self) -> Flops:

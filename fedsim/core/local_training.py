@@ -128,6 +128,8 @@ class LocalTrainingConfig:
     """Whether `TUNED_KERNELS` are ruled out, because the run began with another kernel."""
     earlier_kernels: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether the run began under earlier rules for choosing kernels. It keeps them, and thus its rounding."""
+    caches_features: bool = field(default=False, repr=False, metadata={"internal": True})
+    """Whether clients may train on the cached features of a frozen backbone, because no hook needs their inputs."""
     began_in_old_release: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether release 0.1 or 0.2 began the run. Its lanes and evaluation batches then keep their sizes."""
     head_by_declaration: bool = field(default=False, repr=False, metadata={"internal": True})

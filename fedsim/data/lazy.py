@@ -44,6 +44,10 @@ class ExampleReader(Protocol):
     def uses_global_generators(self) -> bool:
         """Whether reading runs user code that may use the global random generators of Python, NumPy or PyTorch."""
 
+    @property
+    def augments(self) -> bool:
+        """Whether the reader itself transforms training examples at random."""
+
     def batch_reading_context(self) -> AbstractContextManager[Any]:
         """Return a context manager that is entered while the examples of one batch are read from disk.
 

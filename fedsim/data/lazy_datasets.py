@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 
@@ -83,6 +83,7 @@ class LazyDatasetReader:
     starts: list[int] = field(default_factory=lambda: [0])
     uses_global_generators: bool = False
     code: Mapping[str, ModuleSource] = field(default_factory=dict)
+    augments: ClassVar[bool] = False
 
     def __getstate__(self) -> dict[str, Any]:
         # A worker process needs the source files of the user's classes before it can unpickle the datasets.

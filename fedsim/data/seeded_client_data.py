@@ -56,7 +56,7 @@ class SeededClientData:
 
     def rows(self, clients: Integers, positions: Integers) -> Examples:
         """Return a batch of examples for each given client. An example always gets the same random augmentation."""
-        examples, used_randomness = self._read_examples_and_detect_randomness(clients, positions)
+        examples, used_randomness = self.read_and_detect_randomness(clients, positions)
         if not used_randomness:
             return examples
         x, y = _copy_examples(examples)
@@ -80,9 +80,7 @@ class SeededClientData:
         -------
         The features and targets, with shape (clients, steps * batch, ...).
         """
-        examples, used_randomness = self._read_examples_and_detect_randomness(
-            clients, positions.reshape(len(clients), -1)
-        )
+        examples, used_randomness = self.read_and_detect_randomness(clients, positions.reshape(len(clients), -1))
         if not used_randomness:
             return examples
         (x, y), width = _copy_examples(examples), positions.shape[2]
@@ -97,7 +95,7 @@ class SeededClientData:
     def _read_examples_from_user_data(self, clients: Integers, positions: Integers) -> Examples:
         return _as_examples(self._data.rows(clients, positions), "rows()")
 
-    def _read_examples_and_detect_randomness(self, clients: Integers, positions: Integers) -> tuple[Examples, bool]:
+    def read_and_detect_randomness(self, clients: Integers, positions: Integers) -> tuple[Examples, bool]:
         """Read examples from a custom dataset. Return them, and whether reading used a global random generator."""
         with seeding_global_generators(self._key, 0):
             before = get_random_generator_states()
@@ -122,8 +120,7 @@ class SeededClientData:
             with rejecting_unseeded_generators():
                 # The first call may import torch, whose generator cannot be seeded before that.
                 _, first, second = (
-                    _convert_examples_to_bytes(self._read_examples_and_detect_randomness(clients, positions)[0])
-                    for _ in range(3)
+                    _convert_examples_to_bytes(self.read_and_detect_randomness(clients, positions)[0]) for _ in range(3)
                 )
         except UnseededError as error:
             raise ScenarioError(f"data.dataset: {source}: {format_error(error)}; in rows(), {remedy}") from error

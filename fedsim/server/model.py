@@ -23,6 +23,8 @@ from fedsim.task import LearningTask
 
 
 class _AnyDataEvaluator(Evaluator):
+    may_cache_features = False
+
     def with_test_set(self, test: Examples) -> Evaluator:
         batch_size = self.batch_size
         other = copy(self)

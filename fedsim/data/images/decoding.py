@@ -45,6 +45,11 @@ class ImageReader:
     pixel_format: PixelFormat = field(default_factory=PixelFormat)
     uses_global_generators: ClassVar[bool] = False
 
+    @property
+    def augments(self) -> bool:
+        """Whether training images are cropped or flipped at random."""
+        return self.crop == "random" or self.flip
+
     def batch_reading_context(self) -> AbstractContextManager[None]:
         """Do nothing, because each image is augmented with a generator of its own."""
         return nullcontext()

@@ -38,6 +38,7 @@ from fedsim.core import (
     EnvironmentInfo,
     EvaluationHook,
     Examples,
+    LocalTrainingConfig,
     ParticipationProcess,
     Population,
     Rule,
@@ -47,6 +48,7 @@ from fedsim.core import (
 )
 from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.client_clustering import ClusteredStrategy
+from fedsim.core.client_hooks import STEP_METHODS, overrides
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.contracts import WEIGHT, Ids, Parameters, RuleState
 from fedsim.core.flower_project import read_flower_project
@@ -388,8 +390,15 @@ class Experiment:
         scenario, loss = self.scenario, self.task.loss if self.task else None
         # A Flower app may choose its device when it is imported, and serial hosts share this process's imports.
         with gpu.hide_gpus_if_device_is_cpu(self.device):
-            settings = scenario.model, scenario.client, self.data, scenario.seed
+            settings = scenario.model, self._client_work, self.data, scenario.seed
             return create_trainer(*settings, "cpu", loss, self.custom_local_training, scenario.personalization)
+
+    @cached_property
+    def _client_work(self) -> LocalTrainingConfig:
+        attack = self.scenario.attack
+        poisons = attack is not None and attack.defines("poison_batch")
+        has_step_hooks = poisons or any(overrides(hook, *STEP_METHODS) for hook in self.client_hooks)
+        return replace(self.scenario.client, caches_features=not has_step_hooks)
 
     @cached_property
     def custom_local_training(self) -> CustomTrainingFactory | None:
@@ -595,7 +604,7 @@ class Experiment:
             faults = replace(faults, crash=0.0, message_loss=0.0)  # The schedule already leaves these updates out.
         return HostSettings(
             model=self.scenario.model,
-            work=self.scenario.client,
+            work=self._client_work,
             seed=self.scenario.seed,
             device=device or self.device,
             deterministic=requires_deterministic_gpu_kernels(self.scenario.engine),

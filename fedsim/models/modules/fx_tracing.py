@@ -13,15 +13,25 @@ from torch import fx, nn
 _TRACING = threading.Lock()
 
 
-def trace(module: nn.Module, *, records_len: bool = False) -> fx.Graph:
+def trace(
+    module: nn.Module,
+    *,
+    records_len: bool = False,
+    records_buffers: bool = False,
+    is_leaf: Callable[[nn.Module], bool] | None = None,
+) -> fx.Graph:
     """Trace a module's forward pass with torch.fx, and return its graph.
 
     Other threads can safely run their own models during the trace. Their calls do not appear in the graph. With
-    `records_len`, a `forward` method may call `len` on a tensor, which torch.fx otherwise rejects.
+    `records_len`, a `forward` method may call `len` on a tensor, which torch.fx otherwise rejects. With
+    `records_buffers`, operations on buffers are recorded instead of being run. `is_leaf` selects further submodules
+    whose calls are recorded as one operation.
     """
     # The standard tracer would intercept all modules in the process, including one that another thread is evaluating.
     with _TRACING, _recording_len(module) if records_len else nullcontext():
-        return _SingleThreadFxTracer().trace(module)
+        tracer = _SingleThreadFxTracer(is_leaf)
+        tracer.proxy_buffer_attributes = records_buffers
+        return tracer.trace(module)
 
 
 @contextmanager
@@ -43,9 +53,14 @@ def _recording_len(module: nn.Module) -> Iterator[None]:
 class _SingleThreadFxTracer(fx.Tracer):
     """A torch.fx tracer that records only the calls made by the thread that created it."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_leaf: Callable[[nn.Module], bool] | None = None) -> None:
         super().__init__()
         self._thread = threading.get_ident()
+        self._is_leaf = is_leaf
+
+    def is_leaf_module(self, m: nn.Module, module_qualified_name: str) -> bool:
+        """Return whether a submodule's call is recorded as one operation."""
+        return super().is_leaf_module(m, module_qualified_name) or (self._is_leaf is not None and self._is_leaf(m))
 
     def call_module(
         self, m: nn.Module, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
