@@ -16,6 +16,7 @@ from fedsim.clients.kernels.convolution import choose_evaluation_forward_fn
 from fedsim.clients.kernels.folded_module import fold_module
 from fedsim.clients.kernels.norm_layers import BatchNorm
 from fedsim.clients.training import Trainer
+from fedsim.models.mobilenet_v2 import MobileNetV2
 from fedsim.models.modules.buffers import set_training_mode
 from tests.clients import conv_nets
 from tests.clients.fakes import ragged
@@ -114,6 +115,13 @@ def test_clients_train_as_with_the_sequential_kernel(name, buffers):
     np.testing.assert_allclose(tuned.buffers, plain.buffers, rtol=1e-5, atol=1e-6)
     np.testing.assert_allclose(tuned.losses, plain.losses, rtol=1e-5)
     assert tuned.buffers.size or buffers == "frozen"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", [1, 2])
+def test_the_rounding_of_a_deep_network_does_not_cost_it_the_tuned_kernel(seed):
+    trainer = Trainer(MobileNetV2(), WORK, ragged((3, 32, 32)), seed)
+    assert trainer.kernel_choice.kernel == "tuned_sequential"
 
 
 def test_tracing_rejects_a_norm_that_counts_in_its_own_code():
