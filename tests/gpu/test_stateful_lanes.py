@@ -12,6 +12,7 @@ from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
 from tests.clients.fakes import full_except, ragged
 from tests.clients.test_own_modules import Written
+from tests.engine.scattering import scattering_clients
 from tests.gpu import simulated_cuda
 from tests.gpu.scenarios import parameters, run, scenario
 
@@ -119,11 +120,14 @@ def batch_norm_mlp():
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Dropout(), nn.Linear(8, 10))
 
 
+BUFFERED = {"server": {"kind": "buffered", "buffer": 3}, "devices": {"jitter": 1.0}, "rounds": 4}
 RUNS = {
     "scaffold": {"strategy": {"name": "scaffold"}},
     "local buffers": {"model": {"name": f"{__file__}:batch_norm_mlp", "buffers": "local"}},
     "step hooks": {"client": {"objective": "moon"}},
     "ditto": {"personal": {"method": "ditto"}},
+    "gossip": {"strategy": {"name": "gossip", "preset": "corrected", "topology": {"kind": "ring"}}},
+    "buffered": {"model": {"name": "mlp_dropout", "hidden": [8]}, **BUFFERED},
     "built-in": {"model": {"name": "mlp_dropout", "hidden": [8]}},
 }
 
@@ -134,3 +138,11 @@ def test_a_run_in_lanes_equals_a_sequential_run(name):
     lanes, alone = run(source, engine__nodes=1), run(source, engine__nodes=1, client__lane=1)
     assert lanes["engine"]["training"].startswith("vmap")
     np.testing.assert_allclose(parameters(lanes), parameters(alone), atol=1e-5)
+
+
+@pytest.mark.full
+def test_a_lane_has_the_same_bits_on_any_host():
+    source = scenario(model={"name": f"{__file__}:batch_norm_mlp"}, participation="full")
+    with scattering_clients():
+        scattered = run(source, engine__kind="processes", engine__hosts=2)
+    assert scattered["params_sha256"] == run(source)["params_sha256"]
