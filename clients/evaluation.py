@@ -25,6 +25,7 @@ from fedsim.clients.evaluation_batch_size import choose_batch_size, measure_memo
 from fedsim.clients.feature_cache import CachedForward, find_cacheable_backbone
 from fedsim.clients.kernels.convolution import choose_evaluation_forward_fn
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, copy_to_tensor
+from fedsim.clients.personal.stacked_prediction import compute_stacked_logits, predicts_as_plain_mlp
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.clients.training import TRIAL_EXAMPLES, Trainer
 from fedsim.core import ClientData, Examples, FedsimError, LocalTrainingConfig, ScenarioError, TargetSpec, rng
@@ -156,13 +157,8 @@ class Evaluator:
     def _cached_forward(self) -> CachedForward | None:
         if self._earlier_kernels or not self.may_cache_features:
             return None
-        trial = np.arange(TRIAL_EXAMPLES) % len(self._test)
-        backbone = find_cacheable_backbone(
-            self._config,
-            self._module,
-            lambda: copy_to_tensor(self._test.x[trial], self._device),
-            tuned=self._kernel in TUNED_KERNELS,
-        )
+        tuned = self._kernel in TUNED_KERNELS
+        backbone = find_cacheable_backbone(self._config, self._module, self._read_trial_batch, tuned=tuned)
         if backbone is None:
             return None
         forward = CachedForward(backbone, self._test.x.nbytes, self._device)
@@ -285,16 +281,17 @@ class Evaluator:
     ) -> EvaluationChunkResults:
         """Measure the first metric of one model, and return (client, measurement) for each client in each batch.
 
-        Each item of `batches` holds some examples and the client ID of each example, in ascending order.
+        Each item of `batches` holds some examples and the client ID of each example.
         """
         measurements: list[tuple[int, BatchStatistics]] = []
         with self._load_model_for_evaluation(params) as is_independent:
             for examples, owners in batches:
                 y = copy_to_tensor(examples.y, self._device)
                 output = self._compute_output(copy_to_tensor(examples.x, self._device))
-                clients, sizes = np.unique(owners, return_counts=True)
-                measured = self._measure_parts(output.split_with_sizes(sizes.tolist()), y, sizes)
-                measurements += zip(clients.tolist(), measured, strict=True)
+                ends = np.append(np.flatnonzero(owners[1:] != owners[:-1]), len(owners) - 1)
+                clients, sizes = owners[ends], ends - np.append(-1, ends[:-1])
+                outputs = [output] if self._counts_hits else output.split_with_sizes(sizes.tolist())
+                measurements += zip(clients.tolist(), self._measure_parts(outputs, y, sizes), strict=True)
             return EvaluationChunkResults(measurements, is_independent())
 
     def evaluate_own_models(
@@ -311,7 +308,8 @@ class Evaluator:
         weights = list_trainable_parameters(self._module)
         flat = as_readonly_tensor(self.array_device.move_array(models), self._device)
         *parts, buffers = torch.split(flat, [*self.layout.sizes, flat.shape[1] - self.layout.size], dim=1)
-        stacks = [part.view(len(flat), *weight.shape).unbind() for part, weight in zip(parts, weights, strict=True)]
+        stacks = [part.view(len(flat), *weight.shape) for part, weight in zip(parts, weights, strict=True)]
+        is_stacked = predict is None and self._can_stack_own_models
         forward = self._compute_output if predict is None else partial(predict, self._module)
         loaded = None
 
@@ -320,24 +318,45 @@ class Evaluator:
             if row != loaded:
                 self._load_model(weights, [stack[row] for stack in stacks], buffers[row])
                 loaded = row
-            # A batched product would round differently, and so would inputs with another memory alignment.
+            # Inputs with another memory alignment would round differently.
             return forward(x.clone())
 
         measurements: list[tuple[int, BatchStatistics]] = []
         with self._evaluating():
             for examples, rows, sizes in blocks:
-                batches = copy_to_tensor(examples.x, self._device).split_with_sizes(sizes.tolist())
-                outputs = map(compute_output, rows.tolist(), batches)
+                x = copy_to_tensor(examples.x, self._device)
+                outputs: Iterable[Tensor]
+                if is_stacked:
+                    outputs = [compute_stacked_logits(stacks, x, rows, sizes)]
+                else:
+                    outputs = map(compute_output, rows.tolist(), x.split_with_sizes(sizes.tolist()))
                 measured = self._measure_parts(outputs, copy_to_tensor(examples.y, self._device), sizes)
                 measurements += zip(rows.tolist(), measured, strict=True)
         return measurements
 
+    @cached_property
+    def _counts_hits(self) -> bool:
+        return type(self.metrics[0]) is Accuracy and type(self._loss) is CrossEntropy
+
+    @cached_property
+    def _can_stack_own_models(self) -> bool:
+        """Whether batched products can serve. Their rounding changes an accuracy only if two logits almost tie."""
+        if self._kernel != "stack" or self._earlier_kernels or not self._counts_hits or self._module_buffers:
+            return False
+        return not self._config.is_custom_module or predicts_as_plain_mlp(self._module, self._read_trial_batch())
+
+    def _read_trial_batch(self) -> Tensor:
+        return copy_to_tensor(self._test.x[np.arange(TRIAL_EXAMPLES) % len(self._test)], self._device)
+
     def _measure_parts(self, outputs: Iterable[Tensor], y: Tensor, sizes: Ids) -> Iterable[BatchStatistics]:
-        """Measure the first metric on consecutive parts of the targets `y`, given each part's outputs and size."""
+        """Measure the first metric on consecutive parts of the targets `y`, given each part's outputs and size.
+
+        For counting hits, the outputs may be divided in any other way.
+        """
         metric = self.metrics[0]
-        if type(metric) is Accuracy and type(self._loss) is CrossEntropy:
+        if self._counts_hits:
             # Counts are exact, so they can be taken for all parts at once.
-            hits = (torch.cat([output.argmax(dim=-1) for output in outputs]) == y).cpu().numpy()
+            hits = np.concatenate([_predict_classes(output) for output in outputs]) == y.cpu().numpy()
             counts = np.add.reduceat(hits, np.cumsum(sizes) - sizes, dtype=np.float64)
             return zip(counts, sizes.astype(np.float64), strict=True)
         pairs = zip(outputs, y.split_with_sizes(sizes.tolist()), strict=True)
@@ -435,6 +454,13 @@ class Evaluator:
         for weight, value in zip(weights, values, strict=True):
             weight.copy_(value)
         self._from_features = cached if cached is not None and cached.backbone.prepare() else None
+
+
+def _predict_classes(logits: Tensor) -> Ids:
+    # Over few classes, NumPy is ten times as fast.
+    if logits.is_cpu and logits.dtype == torch.float32:
+        return np.asarray(logits.detach().numpy().argmax(-1))
+    return np.asarray(logits.argmax(dim=-1).cpu())
 
 
 def convert_to_reported_metric_names(results: Mapping[str, float]) -> dict[str, float]:

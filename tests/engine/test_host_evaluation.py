@@ -39,6 +39,14 @@ class Drifting(nn.Linear):
         self.seen += x.mean(0)
         return super().forward(x + self.seen)
 
+class Mlp(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Linear(6, 5), nn.ReLU(), nn.Linear(5, 3))
+
+class Shy(Mlp):
+    def forward(self, x):
+        return super().forward(x if self.training else -x)
+
 class Broken(Noisy):
     def forward(self, x):
         if len(x) > 100:
@@ -139,8 +147,9 @@ def test_a_shared_evaluation_counts_the_time_of_all_hosts(source: dict[str, Any]
     assert shared.should_evaluate_on_hosts()
 
 
-@pytest.mark.parametrize("metric", ["accuracy", "f1"])
-@pytest.mark.parametrize("model", ["Noisy", "Drifting"])
+@pytest.mark.parametrize(
+    ("model", "metric"), [("Noisy", "accuracy"), ("Drifting", "f1"), ("Mlp", "accuracy"), ("Shy", "accuracy")]
+)
 def test_own_models_score_together_as_they_do_alone(source, model, metric, tmp_path, monkeypatch) -> None:
     # Each client has three batches, and a block ends within a client.
     monkeypatch.setattr(client_evaluation, "_GROUP_BYTES", 24 * 95)
@@ -151,6 +160,7 @@ def test_own_models_score_together_as_they_do_alone(source, model, metric, tmp_p
     together = client_evaluation.evaluate_client_models(experiment.evaluator, models.__getitem__, clients)
     alone = [replace(scorer, clients=np.array([client])).evaluate(models[client])[0] for client in clients]
     assert together.tolist() == alone
+    assert experiment.evaluator._can_stack_own_models == (model == "Mlp")
 
 
 def test_evaluation_on_two_hosts_equals_serial(

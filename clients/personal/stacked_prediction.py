@@ -1,0 +1,46 @@
+"""Predict with many clients' own multilayer perceptrons at once, in batched matrix products."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedsim.clients.kernels.data_loading import as_readonly_tensor
+from fedsim.core.contracts import Ids
+from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.models.modules.mlp_detection import is_plain_mlp
+from fedsim.models.modules.restore_after_forward import add_noise_to_weights
+from fedsim.models.modules.trial_run import trial_run
+
+
+def predicts_as_plain_mlp(module: nn.Module, x: Tensor) -> bool:
+    """Return whether a module, in its current mode, ranks the classes as linear layers with ReLU between them do."""
+    with trial_run(module, x.device), torch.enable_grad():  # type: ignore[no-untyped-call]
+        # The answer must not depend on the model that was loaded last.
+        add_noise_to_weights([weight.detach().zero_() for weight in list_trainable_parameters(module)])
+        return is_plain_mlp(module, x) or is_plain_mlp(module, x, log_softmax=True)
+
+
+def compute_stacked_logits(stacks: Sequence[Tensor], x: Tensor, rows: Ids, sizes: Ids) -> Tensor:
+    """Return the logits of consecutive batches of `x`, whose sizes are `sizes` and whose models are `rows`.
+
+    `stacks` holds each layer's weights and then its biases, with a leading axis for the models.
+    """
+    logits = x.new_empty((len(x), stacks[-1].shape[1]))
+    starts, size_classes = np.cumsum(sizes) - sizes, np.ceil(np.log2(sizes))
+    # Batches of similar sizes run together, so that less than half of the work is padding.
+    for size_class in np.unique(size_classes):
+        chosen = np.flatnonzero(size_classes == size_class)
+        columns, lengths = np.arange(sizes[chosen].max()), sizes[chosen, None]
+        padded = starts[chosen, None] + np.minimum(columns, lengths - 1)
+        real = np.flatnonzero(columns < lengths)
+        examples, models, real_rows = (as_readonly_tensor(i, x.device) for i in (padded.ravel(), rows[chosen], real))
+        h = x.flatten(1).index_select(0, examples).view(*padded.shape, -1)
+        for depth, (weight, bias) in enumerate(zip(stacks[::2], stacks[1::2], strict=True)):
+            weights, biases = weight.index_select(0, models), bias.index_select(0, models)
+            h = torch.baddbmm(biases[:, None], h.relu_() if depth else h, weights.mT)
+        logits.index_copy_(0, examples[real_rows], h.flatten(0, 1).index_select(0, real_rows))
+    return logits
