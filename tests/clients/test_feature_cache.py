@@ -18,6 +18,7 @@ from fedsim.core import ClientHooks
 from fedsim.engine.experiment import build_experiment
 from fedsim.models.modules.frozen_backbone import find_frozen_backbone
 from tests.engine.scattering import scattering_clients
+from tests.models.pretrained import save_model, write_table
 
 CACHED = "cached features"
 TRIAL = torch.rand((4, 1, 8, 8), generator=torch.Generator().manual_seed(0))
@@ -260,11 +261,16 @@ def test_hosts_and_a_resumed_run_give_the_same_bits(scenario, quick_hosts, tmp_p
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("kind", "buffers"), [("vit", "average"), ("resnet", "frozen")])
-def test_the_head_of_a_hugging_face_model_trains_on_features(scenario, kind, buffers, tmp_path):
-    from tests.models.pretrained import save_model
-
+@pytest.mark.parametrize("kind", ["vit", "resnet", "bert", "gpt2", "llama"])
+def test_the_head_of_a_hugging_face_model_trains_on_features(scenario, kind, tmp_path):
     model = {"name": "huggingface", "path": save_model(kind, tmp_path / kind), "head": "image_classification"}
-    experiment = build(scenario, model | {"train": "head", "buffers": buffers})
+    if kind not in ("vit", "resnet"):
+        write_table(tmp_path / "texts.jsonl", 60, 0)
+        columns = {"dataset": "table", "path": str(tmp_path / "texts.jsonl"), "text": "review", "label": "stars"}
+        scenario["data"] |= columns
+        model["head"] = "sequence_classification"
+    experiment = build(scenario, model | {"train": "head", "buffers": "frozen"})
     assert CACHED in experiment.trainer.describe()
-    np.testing.assert_allclose(train(experiment.trainer), train(without_cache(experiment)), atol=2e-5)
+    # Llama is in bfloat16.
+    tolerance = 2e-3 if kind == "llama" else 2e-5
+    np.testing.assert_allclose(train(experiment.trainer), train(without_cache(experiment)), atol=tolerance)

@@ -2,7 +2,8 @@
 
 A split is proposed in one of two ways, and is used only if a trial shows that it computes what the module does:
 
-- One submodule holds all trainable parameters, and the module returns its output.
+- One submodule holds all trainable parameters, and the module returns its output. A decoder of the transformers
+  library may return that output for one token.
 - torch.fx traces the module. The cut is the last point before any trainable or random operation at which a single
   tensor carries everything that follows.
 """
@@ -106,10 +107,19 @@ def _cut_before_head_layer(module: nn.Module, x: Tensor) -> _Split | None:
     outputs: list[Any] = []
     with head.register_forward_hook(lambda _, __, output: outputs.append(output)), torch.no_grad():
         result = module(x.clone())
-    if len(outputs) != 1 or outputs[0] is not result:
+    is_decoder = type(module).__module__.startswith("transformers.") and head is getattr(module, "score", None)
+    if len(outputs) != 1 or not (outputs[0] is result or is_decoder):
         return None
     own = {id(buffer) for buffer in head.buffers()}
-    return partial(_run_until, module, head), head, [buffer for buffer in module.buffers() if id(buffer) not in own]
+    backbone = partial(_run_without if is_decoder else _run_until, module, head)
+    return backbone, head, [buffer for buffer in module.buffers() if id(buffer) not in own]
+
+
+def _run_without(module: nn.Module, head: nn.Module, x: Tensor) -> Tensor:
+    """Let the head return its input, so that the decoder selects the features of the token that it classifies."""
+    with head.register_forward_hook(lambda _, inputs, __: inputs[0]):
+        features: Tensor = module(x)
+    return features
 
 
 def _run_until(module: nn.Module, head: nn.Module, x: Tensor) -> Tensor:
@@ -173,12 +183,13 @@ def _try_split(module: nn.Module, x: Tensor, split: _Split) -> FrozenBackbone | 
         modes = [(layer, layer.training) for layer in module.modules()]
         random_generators.seed_global_generators(TRIAL_SEED, x.device)
         with torch.no_grad():
-            features, of_fewer = backbone(x.clone()), backbone(x[1:].clone())
+            features = backbone(x.clone())
+            in_parts = torch.cat([backbone(part.clone()).flatten() for part in (x[:1], x[1:])])
         if (
             random_generators.has_used_randomness_since_seeding(TRIAL_SEED, x.device)
             or not all(are_tensors_equal(*pair) for pair in initial)
             or not _are_features(features, x)
-            or not _are_close(features[1:], of_fewer, tolerance)
+            or not _are_close(features.flatten(), in_parts, tolerance)
         ):
             return None
         head_flops = count_flops(head, features.clone())
