@@ -114,12 +114,13 @@ class TracedLayerSequence:
     """A convolutional network as a plain sequence of layers with hand-written backward passes.
 
     The backward pass ends at `layers[first_trainable]`, the first layer that has a parameter. Only a chain for
-    evaluation has `folded` normalizations.
+    evaluation has `folded` normalizations. `largest_output` is the size of the largest tensor of one example.
     """
 
     layers: tuple[Layer, ...]
     first_trainable: int
-    folded: tuple[FoldedNorm, ...] = ()
+    folded: tuple[FoldedNorm, ...]
+    largest_output: int
 
     @property
     def uses_batch_statistics(self) -> bool:
@@ -218,7 +219,10 @@ def _build_layer_chain(module: nn.Module, x: Tensor, *, earlier: bool, evaluatio
     layers, first_trainable = reorder_layers_for_speed(
         reader.layers, reader.images, weights, earlier=earlier, evaluation=evaluation
     )
-    chain = TracedLayerSequence(layers, first_trainable, folded)
+    largest = max(
+        value.numel() for node, value in reader.env.items() if node.op != "get_attr" and isinstance(value, Tensor)
+    )
+    chain = TracedLayerSequence(layers, first_trainable, folded, largest // len(x))
     random_generators.seed_global_generators(_TRIAL_SEED)
     output, _ = chain.forward(x, chain.prepare_evaluation(module))
     found = [output] if earlier else [output, *module.buffers()]

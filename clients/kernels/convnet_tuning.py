@@ -96,7 +96,10 @@ def reorder_layers_for_speed(
                 layers[depth:] = [StripConvolution(layer), *rest[1:]]
                 continue
             layer = replace(layer, pads_sides=not earlier and layer.padding[1] >= 2 and weight.shape[1] >= 16)
-            layers[depth:] = _choose_fastest_convolution(layer, rest, images[layer.weight], weight)
+            forward_only = evaluation and not earlier
+            layers[depth:] = _choose_fastest_convolution(
+                layer, rest, images[layer.weight], weight, forward_only=forward_only
+            )
     return tuple(layers), first
 
 
@@ -119,13 +122,16 @@ def _is_elementwise_layer(layer: Layer) -> bool:
 
 def _are_strips_faster(layer: Convolution, rest: list[Layer], weight: Tensor, *, evaluation: bool) -> bool:
     filters, channels, height, width = weight.shape
-    is_narrow = min(height, width) >= 5 and filters < 16 and channels * filters <= 32
-    # The patches of the narrowest layers fit into the cache. Their window form trains as fast, with fewer calls.
-    return is_narrow and layer.is_first and rest[:1] == [Pool2x2()] and (evaluation or channels * filters > 12)
+    if not layer.is_first or rest[:1] != [Pool2x2()] or min(height, width) < 5:
+        return False
+    if evaluation:
+        return channels * filters <= 12
+    # The window form trains the narrowest layers as fast, and oneDNN's forward pass alone is faster for the others.
+    return filters < 16 and 12 < channels * filters <= 32
 
 
 def _choose_fastest_convolution(
-    layer: Convolution, rest: list[Layer], image: tuple[int, ...], weight: Tensor
+    layer: Convolution, rest: list[Layer], image: tuple[int, ...], weight: Tensor, *, forward_only: bool
 ) -> list[Layer]:
     """Return the fastest form of a convolution, followed by the layers `rest`. It may absorb their pooling."""
     if winograd.is_winograd_faster(
@@ -138,7 +144,7 @@ def _choose_fastest_convolution(
     filters, channels, height, width = weight.shape
     # The window form has 1.4 times the operations for 5x5 filters, and 1.8 times for 3x3. It wins where PyTorch's own
     # passes are weak: with few channels, and most of all for the input gradient, which the first layer does not need.
-    if min(height, width) >= 5 and channels * filters <= (12 if layer.is_first else 200):
+    if min(height, width) >= 5 and channels * filters <= (12 if layer.is_first or forward_only else 200):
         windows = WindowConvolution(layer, image, weight.shape)
         return [windows, *rest[:between], PoolingAfterWindowConvolution(pool.mean), *rest[between + 1 :]]
     if between == 0 and not pool.mean:

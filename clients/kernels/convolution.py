@@ -41,7 +41,9 @@ from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
 EVALUATION_PASS_SIZE = 64
-"""The number of images that a convolutional network evaluates at once, so that the activations stay in the cache."""
+"""The number of images that a chain evaluates at once, so that the activations stay in the cache."""
+_EVALUATION_PASS_ENTRIES = 1 << 21
+"""A small chain takes up to four times as many images, as long as its largest tensor has at most this many entries."""
 _SLOWER_WITH_CHANNELS_LAST = (nn.GroupNorm, nn.InstanceNorm2d, nn.LayerNorm)
 _MEAN, _IGNORED = 1, -100
 """The codes of `reduction="mean"` and of the default `ignore_index` in PyTorch's loss operators."""
@@ -261,11 +263,15 @@ def choose_evaluation_forward_fn(
         chain = trace_module_into_layer_sequence(module, input_shape, earlier=earlier, evaluation=True)
     # Dropout that stays on in eval mode draws a mask for the whole batch.
     if chain is not None and not chain.has_dropout:
+        factor = _EVALUATION_PASS_ENTRIES // (EVALUATION_PASS_SIZE * chain.largest_output)
+        pass_size = EVALUATION_PASS_SIZE * (1 if earlier else min(max(factor, 1), 4))
 
         def run_chain(x: Tensor) -> Tensor:
             state = chain.prepare_evaluation(module)
-            parts = [x] if chain.uses_batch_statistics else torch.split(x, EVALUATION_PASS_SIZE)
-            return torch.cat([chain.forward(part, state)[0] for part in parts])
+            parts = [x] if chain.uses_batch_statistics else torch.split(x, pass_size)
+            with torch.inference_mode():
+                outputs = [chain.forward(part, state)[0] for part in parts]
+            return torch.cat(outputs)
 
         return run_chain
     if kernel == OptimizedConvSequentialKernel.name:

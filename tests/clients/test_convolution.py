@@ -83,7 +83,7 @@ def test_built_in_chains_agree_with_the_sequential_kernel(model, shape, forms, m
     trainer = compare(model, "convolution", data=data)
     names = {type(layer).__name__ for layer in trainer.kernel_choice.chain.layers}
     assert names & {"Convolution", "PooledConvolution", "StripConvolution", "WindowConvolution"} == forms
-    monkeypatch.setattr(convolution, "EVALUATION_PASS_SIZE", 4)
+    monkeypatch.setattr(convolution, "EVALUATION_PASS_SIZE", 1)
     compare_evaluation(model, trainer, data)
 
 
