@@ -12,6 +12,7 @@ from statistics import median
 from typing import Any
 
 from fedsim.core import CapacityError
+from fedsim.core.reply_sums import MAX_HELD_BYTES
 from fedsim.core.state_serialization import flatten_state
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.experiment.privacy_plan import predict_privacy
@@ -24,7 +25,7 @@ from fedsim.participation.buffered.schedule_lookahead import AsyncScheduleSummar
 from fedsim.participation.schedules.statistics import summarize_participation_process
 from fedsim.scenario import EvaluationConfig, RayEngine, Scenario, ValueWithSource, get_value_sources
 from fedsim.strategies.gossip import Gossip
-from fedsim.system.process_resources import read_free_ram, read_free_shared_memory
+from fedsim.system.process_resources import count_usable_cores, read_free_ram, read_free_shared_memory
 
 SAMPLED_ROUNDS = 1_000
 """The maximum number of rounds of the participation schedule to sample."""
@@ -222,8 +223,10 @@ def list_memory_and_disk_needs(experiment: Experiment, cohorts: CohortSizeEstima
         resource = "ram" if need is None else need.tier
         yield ResourceRequirement("client models", 4 * size * population.num_clients, resource, size_note)
     else:
+        # Large replies are added as they arrive, and the driver then holds the totals and one reply.
+        held = min(nodes, max(2, MAX_HELD_BYTES // max(1, 16 * size)))
         yield ResourceRequirement(
-            "aggregated updates", 2 * 8 * size * nodes, "ram", f"{nodes} nodes x {size:,} parameters, in float64"
+            "aggregated updates", 2 * 8 * size * held, "ram", f"{held} replies x {size:,} parameters, in float64"
         )
     if need is not None:
         note = f"{need.num_clients:,} participating clients x {need.bytes_per_client:,} bytes"
@@ -232,7 +235,7 @@ def list_memory_and_disk_needs(experiment: Experiment, cohorts: CohortSizeEstima
     yield from in_flight
     if isinstance(scenario.engine, RayEngine) and scenario.engine.address == "local":
         hosts = scenario.count_hosts(population.num_clients)
-        count = hosts if isinstance(hosts, int) else nodes
+        count = hosts if isinstance(hosts, int) else count_usable_cores()
         base = max(0, peak_rss_bytes() - data)
         yield ResourceRequirement(
             "host processes", count * base, "ram", f"{count} x {format_bytes(base)}, the size of this process"

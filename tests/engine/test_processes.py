@@ -10,7 +10,7 @@ import pytest
 
 import fedsim
 from fedsim.api import read
-from fedsim.core import ScenarioError
+from fedsim.core import CapacityError, ScenarioError
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run import auto_engine
 from fedsim.engine.run.auto_engine import choose_engine, estimate_training_seconds
@@ -116,6 +116,20 @@ def test_clients_that_train_one_by_one_are_predicted_to_take_longer() -> None:
     assert alone > 2 * lanes
 
 
-def test_more_hosts_than_nodes_are_rejected() -> None:
-    with pytest.raises(ScenarioError, match=r"engine\.hosts: .*\b2\b.*\b3\b"):
-        read(SCENARIO | {"engine": {"kind": "processes", "nodes": 2, "hosts": 3}}, {})
+@pytest.mark.parametrize(("hosts", "lane", "expected"), [(None, 1, 6), (None, "auto", 2), ("auto", "auto", 12)])
+def test_hosts_are_not_limited_by_nodes(hosts, lane, expected, monkeypatch):
+    monkeypatch.setattr("fedsim.engine.run.auto_engine.count_usable_cores", lambda: 64)
+    changes = {
+        "rounds": 10**6,
+        "data.clients": 12,
+        "participation": {"kind": "uniform", "size": 6},
+        "client.lane": lane,
+    }
+    experiment = build_experiment(read(SCENARIO, changes | {"engine": {"kind": "auto", "nodes": 2, "hosts": hosts}}))
+    assert choose_engine(experiment, experiment.scenario.engine)[0].hosts == expected
+
+
+def test_more_hosts_than_the_ram_holds_are_rejected(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedsim.engine.run.host_count.read_free_ram", lambda: 120 << 20)
+    with pytest.raises(CapacityError, match=r"engine\.hosts: .*\b2\b.*\b3\b"):
+        fedsim.run(SCENARIO, out=tmp_path / "run", engine={"kind": "processes", "hosts": 3})

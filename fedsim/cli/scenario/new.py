@@ -66,7 +66,7 @@ engine: {kind: auto}        # one process or one per core, whichever is faster. 
 # engine:
 #   kind: ray               # or processes (this machine, without Ray), or serial
 #   nodes: 4                # groups of clients; sets the order of summation, so it affects rounding
-#   hosts: 2                # worker processes that run the nodes; does not affect results
+#   hosts: 2                # worker processes that train the clients; does not affect results
 #   address: local          # or auto, or host:port of a running cluster
 
 # metrics: {store: runs/fedsim.db}            # the database of all runs
