@@ -145,6 +145,7 @@ class WorkerPoolGrid(NodeGrid):
             # In a message of a built-in Flower strategy, client i is node i.
             examples[node] += int(self._count_examples(np.array([node]) if clients is None else clients).sum())
         host_of = self.host_by_node if self.stateful else self._balance_nodes(examples)
+        self._jobs = {}
         for key, (node, request) in sorted(requests.items(), key=lambda item: item[1][0]):
             job = self._jobs.setdefault(host_of[node], WorkerRoundJob(host_of[node], round, [], []))
             job.keys.append(key)
@@ -156,7 +157,7 @@ class WorkerPoolGrid(NodeGrid):
         self._examples = sum(examples.values()) if len(sizes) == len(trained) else 0
         # After a loss, the round is repeated in place, where a client that crashes its host can be found.
         can_share = len(sizes) == len(trained) and not any(lost_in == round for _, lost_in in self._losses)
-        if can_share and (has_large_replies or self._may_moving_pay_off(examples, host_of, sum(sizes))):
+        if requests and can_share and (has_large_replies or self._may_moving_pay_off(examples, host_of, sum(sizes))):
             limit_s = self._compute_time_limit(sum(sizes))
             self._shared_round = SharedRound(
                 self.hosts, self._jobs, self.costs, self._hosts_by_class, limit_s, has_large_replies=has_large_replies

@@ -117,7 +117,7 @@ class MultiprocessEngine:
     and so affects rounding. The default is min(4, clients)."""
     hosts: Count | Literal["auto"] | None = None
     """The number of worker processes; `auto` is one per core. It does not affect results. The default is min(2, nodes).
-    On GPUs, the default and `auto` are one per GPU."""
+    On GPUs, `auto` is one per GPU, and so is the default, up to the clients of a typical round."""
     device: Device | None = field(default=None, metadata=ADDED_LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU."""
     deterministic: bool = field(default=True, metadata=ADDED_LATER)
@@ -146,8 +146,9 @@ class RayEngine:
     """The number of groups (nodes) into which the clients are divided. It sets the order in which updates are summed,
     and so affects rounding. The default is min(4, clients)."""
     hosts: Count | Literal["auto"] | None = None
-    """The number of Ray workers; `auto` is one per core of the cluster. It does not affect results. The default is
-    min(2, nodes). On GPUs, the default and `auto` are as many workers as the GPUs allow."""
+    """The number of Ray workers; `auto` is one per idle core of the cluster. It does not affect results. The default is
+    min(2, nodes). On GPUs, `auto` is as many as the GPUs allow, and so is the default, up to the clients of a typical
+    round."""
     device: Device | None = field(default=None, metadata=ADDED_LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU, or `cuda` if
     `gpus_per_host` is above 0."""
@@ -242,7 +243,7 @@ class AutoEngine:
     and so affects rounding. The default is min(4, clients)."""
     hosts: Count | Literal["auto"] | None = None
     """The number of worker processes, if several are used. `auto` is one per core or GPU. The default is the same, but
-    on a CPU no more than a round can keep busy and the RAM can hold."""
+    no more than a round can keep busy and the RAM can hold."""
     device: Device | None = field(default=None, metadata=ADDED_LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU, or `cuda` if
     `gpus_per_host` is above 0."""

@@ -116,3 +116,10 @@ def test_an_autoscaler_that_has_stopped_is_not_waited_for(ray: MockCluster, monk
     monkeypatch.setattr(autoscaler, "read_autoscaler_status", lambda: AutoscalerStatus(1, launching=True))
     monkeypatch.setattr(autoscaler, "STATUS_TIMEOUT_S", 0.01)
     assert choose_number_of_hosts("auto", 8, 0.0, {}, capacity_timeout_s=60.0, notice=pytest.fail) == 2
+
+
+@pytest.mark.parametrize(("idle", "at_most", "expected"), [(32, 100, 32), (32, 20, 20), (10, 100, 10), (0, 100, 4)])
+def test_auto_uses_the_idle_cores_beyond_one_per_node(idle, at_most, expected, monkeypatch):
+    monkeypatch.setattr("ray.cluster_resources", lambda: {"CPU": 32.0})
+    monkeypatch.setattr("ray.available_resources", lambda: {"CPU": float(idle)})
+    assert choose_number_of_hosts("auto", 4, 0.0, {}, capacity_timeout_s=0.0, notice=None, at_most=at_most) == expected

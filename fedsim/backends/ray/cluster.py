@@ -147,9 +147,17 @@ def choose_number_of_hosts(
     base_needs = {"CPU": 1.0, "GPU": gpus_per_host}
     needed = {**base_needs, **resources}
     others = [{**base_needs, **host_class.resources} for host_class in classes for _ in range(host_class.hosts)]
+
+    def choose(fits: int) -> int:
+        if min(fits, at_most) <= num_nodes:
+            return min(fits, at_most)
+        # Further hosts are optional, so they do not wait for cores that other jobs are using.
+        idle, _ = _count_hosts_that_fit_cluster(needed, others, only_idle=True)
+        return max(num_nodes, min(idle, at_most))
+
     fits, shortage = _count_hosts_that_fit_cluster(needed, others)
     if fits >= num_nodes or (fits > 0 and (not grow or autoscaler.read_autoscaler_status() is None)):
-        return min(fits, at_most)
+        return choose(fits)
     began = reported = time.monotonic()
     with autoscaler.requesting_resources([*others, *[needed] * num_nodes]):
         growth = autoscaler.ClusterGrowthMonitor()
@@ -160,7 +168,7 @@ def choose_number_of_hosts(
             now = time.monotonic()
             timed_out = now - began >= capacity_timeout_s
             if fits >= num_nodes or (fits > 0 and (finished or timed_out)):
-                return min(fits, at_most)
+                return choose(fits)
             if timed_out:
                 raise CapacityError(
                     f"the Ray cluster cannot run any host (worker process): {shortage}; add a machine, or wait longer "
@@ -173,7 +181,7 @@ def choose_number_of_hosts(
 
 
 def _count_hosts_that_fit_cluster(
-    needed: Mapping[str, float], others: Sequence[Mapping[str, float]]
+    needed: Mapping[str, float], others: Sequence[Mapping[str, float]], *, only_idle: bool = False
 ) -> tuple[int, str]:
     """Return how many more Ray actors fit on the cluster, and a description of the resource that limits them.
 
@@ -182,7 +190,7 @@ def _count_hosts_that_fit_cluster(
     """
     import ray
 
-    cluster_resources: Callable[[], dict[str, float]] = ray.cluster_resources
+    cluster_resources: Callable[[], dict[str, float]] = ray.available_resources if only_idle else ray.cluster_resources
     total = cluster_resources()
     free = {name: max(0.0, total.get(name, 0.0) - sum(host.get(name, 0.0) for host in others)) for name in needed}
     # The quotient may be slightly below a whole number, as 0.3 / 0.1 is.

@@ -9,7 +9,12 @@ import numpy as np
 from fedsim.clients import gpu
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.build_from_scenario import is_main_thread
-from fedsim.engine.run.host_count import count_busy_hosts, count_hosts_that_fit_ram, estimate_participation
+from fedsim.engine.run.host_count import (
+    count_busy_hosts,
+    count_hosts_that_fit_ram,
+    estimate_participation,
+    find_host_limit,
+)
 from fedsim.models.huggingface import HuggingFace
 from fedsim.scenario import AutoEngine, MultiprocessEngine, RayEngine, SerialEngine
 from fedsim.scenario.sections import to_serial_engine
@@ -43,7 +48,7 @@ def choose_engine(
         return ray, f"ray at {asked.address}, because engine.address is set; without it the run uses this machine"
     on_gpu = experiment.device == "cuda"
     unit, units = ("GPU", len(gpu.list_visible_gpus())) if on_gpu else ("core", count_usable_cores())
-    hosts = min(experiment.data.num_clients, asked.hosts if isinstance(asked.hosts, int) else units)
+    hosts = min(find_host_limit(experiment, asked.hosts), asked.hosts if isinstance(asked.hosts, int) else units)
     if asked.hosts is None and not on_gpu and hosts > nodes:
         busy = count_busy_hosts(experiment, experiment.trainer.kernel_choice.lane_size)
         hosts = max(nodes, min(hosts, busy, count_hosts_that_fit_ram(experiment)))

@@ -34,6 +34,11 @@ def count_busy_hosts(experiment: Experiment, lane_size: int) -> int:
     return max(nodes, ceil(lanes - 1e-9))
 
 
+def find_host_limit(experiment: Experiment, requested: int | str | None) -> int:
+    """Return the most hosts to start. Unless the scenario asks for more, that is one per client of a typical round."""
+    return count_busy_hosts(experiment, 1) if requested is None else experiment.data.num_clients
+
+
 def count_hosts_that_fit_ram(experiment: Experiment) -> int:
     """Return how many worker processes fit into half of this machine's free RAM."""
     return read_free_ram() // 2 // (TYPICAL_HOST_BYTES + MODEL_COPIES_PER_HOST * 4 * experiment.trainer.layout.size)

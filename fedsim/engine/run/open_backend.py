@@ -22,7 +22,7 @@ from fedsim.engine.run.gpu_hosts import (
     require_cuda_if_requested,
     suggest_gpu,
 )
-from fedsim.engine.run.host_count import reject_hosts_beyond_ram, report_idle_gpus
+from fedsim.engine.run.host_count import find_host_limit, reject_hosts_beyond_ram, report_idle_gpus
 from fedsim.engine.run.memory_capacity import (
     CLUSTER_RAM,
     check_cluster_ram_capacity,
@@ -135,11 +135,12 @@ def _open_multiprocess_backend(
     from fedsim.backends.processes.fork_server import ForkServer
     from fedsim.backends.processes.grid import ProcessGrid
 
-    plan, clients = experiment.build_host_plan(memory_folder=memory_folder), experiment.data.num_clients
+    plan = experiment.build_host_plan(memory_folder=memory_folder)
+    at_most = find_host_limit(experiment, engine.hosts)
     requested_hosts = engine.hosts or min(DEFAULT_HOSTS, experiment.num_nodes)
-    hosts = min(clients, count_usable_cores() if requested_hosts == "auto" else requested_hosts)
+    hosts = min(at_most, count_usable_cores() if requested_hosts == "auto" else requested_hosts)
     if plan.device == "cuda":
-        placement, gpus = place_hosts_on_local_gpus(engine, clients), gpu.list_visible_gpus()
+        placement, gpus = place_hosts_on_local_gpus(engine, at_most), gpu.list_visible_gpus()
         hosts = placement.hosts
         plan = replace(
             plan, gpu_share=placement.memory_fraction, gpus=tuple(gpus[host % len(gpus)] for host in range(hosts))
@@ -174,7 +175,7 @@ def _open_ray_backend(
     local = engine.address == "local"
     on_gpu = (experiment.device if local else get_requested_device(engine)) != "cpu"
     nodes = experiment.num_nodes - sum(len(kind.nodes) for kind in engine.classes)
-    at_most = experiment.data.num_clients if nodes else 0
+    at_most = find_host_limit(experiment, engine.hosts) if nodes else 0
     requested_hosts = engine.hosts or min(DEFAULT_HOSTS, experiment.num_nodes)
     cores = 1 if requested_hosts == "auto" else min(requested_hosts, experiment.data.num_clients)
     if on_gpu and local:  # This also rejects hosts that do not fit, before Ray starts.
