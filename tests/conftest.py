@@ -16,12 +16,10 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from fedsim.backends.processes.fork_server import COMMANDS_MODULE
 from fedsim.backends.ray.session import LOCAL_ENVIRONMENT
-from fedsim.study.forking import PRELOAD_MODULE
 from fedsim.system.garbage_collection import raise_gc_threshold
 from tests.costs import Costs
-from tests.fork_servers import SharedForkServer
+from tests.fork_servers import get_shared_server
 from tests.scheduling import Scheduling
 
 # Collection imports the whole project. Cache its bytecode even under PYTHONDONTWRITEBYTECODE, because hundreds of
@@ -120,18 +118,17 @@ def cluster() -> Iterator[str]:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-@pytest.fixture(scope="session")
-def shared_fork_server() -> Iterator[SharedForkServer]:
-    # Every optimizer of `torch.optim` imports `torch._dynamo`, which takes seconds.
-    server = SharedForkServer(COMMANDS_MODULE, PRELOAD_MODULE, "torch._dynamo", "tests.fork_servers")
-    yield server
-    server.close()
+@pytest.fixture(scope="session", autouse=True)
+def studies_use_the_shared_fork_server() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("fedsim.study.forking.ForkServer", get_shared_server)
+        yield
 
 
 @pytest.fixture
-def quick_hosts(shared_fork_server: SharedForkServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def quick_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fork the hosts of `engine: processes` from one shared server. A server for each run would take seconds."""
-    monkeypatch.setattr("fedsim.backends.processes.fork_server.ForkServer", lambda *_: shared_fork_server)
+    monkeypatch.setattr("fedsim.backends.processes.fork_server.ForkServer", get_shared_server)
 
 
 @pytest.fixture(autouse=True)

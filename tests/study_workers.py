@@ -10,7 +10,8 @@ from fedsim.study import forking
 
 def study_workers() -> list[psutil.Process]:
     server = forking._servers.get(os.getpid())
-    return [] if server is None else psutil.Process(server.pid).children()
+    children = [] if server is None else psutil.Process(server.pid).children()
+    return [child for child in children if server.targets[child.pid].startswith(forking.__name__)]
 
 
 def kill_study_workers() -> None:

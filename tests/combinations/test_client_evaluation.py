@@ -148,6 +148,7 @@ def test_client_ids_of_the_wrong_length_are_rejected():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
 def test_scores_on_training_examples_are_marked(caplog):
     keys = BASE | {"data": {"dataset": "digits", "clients": 3}, "metrics": {"store": "runs.db"}}
     comparison = fedsim.compare(keys, strategies=["fedavg", "mifa"], seeds=1, out="study")

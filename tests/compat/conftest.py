@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-import tarfile
+import lzma
+import subprocess
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -11,13 +13,18 @@ import pytest
 from tests.compat.freeze import RELEASES
 
 
+@cache
+def read_archive(release: str) -> bytes:
+    return lzma.decompress((RELEASES / release / "stored.tar.xz").read_bytes())
+
+
 @pytest.fixture
 def unpack(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], Path]:
     """Return a function that unpacks the project of a release and makes it the working folder."""
 
     def unpacked(release: str) -> Path:
-        with tarfile.open(RELEASES / release / "stored.tar.xz") as archive:
-            archive.extractall(tmp_path, filter="data")
+        # Python's tarfile takes longer than most of these tests.
+        subprocess.run(["tar", "-xf", "-", "--no-same-owner"], input=read_archive(release), cwd=tmp_path, check=True)
         monkeypatch.chdir(tmp_path / "project")
         return tmp_path / "project"
 

@@ -231,6 +231,7 @@ def test_a_run_stops_on_the_update_norm_and_on_the_virtual_clock() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
 def test_a_comparison_has_its_old_target_its_old_store_path_and_write() -> None:
     found: Any = fedsim.compare(SMALL, ["fedavg", "mifa"], seeds=2, target="update_norm=0.3", out="study", parallel=1)
     fedsim.run(SMALL, out="other")  # It goes into the same store.

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +12,7 @@ from fedsim.engine.run.run import Run
 from fedsim.metrics.summary import read_summary
 from tests.buffered.test_reproducibility import ASYNCHRONOUS, CASES, read_results
 from tests.faults.helpers import assert_as_undisturbed, build_scenario, undisturbed
+from tests.faults.victim import run_with_kills
 
 pytestmark = pytest.mark.faults
 
@@ -23,27 +20,13 @@ PHASES = ("choose", "send", "collect", "step", "record", "save")
 WRITING = ("checkpoint.open", "checkpoint.nodes", "checkpoint.manifest", "checkpoint.rename", "checkpoint.prune")
 QUICK = (("gossip", "checkpoint.nodes"),)
 """The other cases are marked `full`. The test with a kill in every round also covers each point once."""
-Killed = Callable[[dict[str, Any], Path, list[tuple[str, int]]], Run]
 
 
-@pytest.fixture(scope="module")
-def killed() -> Iterator[Killed]:
-    """Return a function that runs a scenario, kills it at the given points, and resumes it to its end."""
-    command = [sys.executable, str(Path(__file__).with_name("victim.py"))]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdin is not None
-        assert process.stdout is not None
-
-        def run(scenario: dict[str, Any], folder: Path, kills: list[tuple[str, int]]) -> Run:
-            job = {"scenario": scenario, "folder": str(folder), "kills": kills}
-            process.stdin.write(json.dumps(job) + "\n")
-            process.stdin.flush()
-            assert json.loads(process.stdout.readline()) == [-9] * len(kills) + [0]
-            summary = read_summary(folder)
-            return Run(summary["run"], folder, summary["store"], summary)
-
-        yield run
-        process.stdin.close()
+def killed(scenario: dict[str, Any], folder: Path, kills: list[tuple[str, int]]) -> Run:
+    """Run a scenario, kill it at the given points, and resume it to its end."""
+    run_with_kills(scenario, folder, kills)
+    summary = read_summary(folder)
+    return Run(summary["run"], folder, summary["store"], summary)
 
 
 @pytest.mark.parametrize(
@@ -56,28 +39,26 @@ def killed() -> Iterator[Killed]:
         )
     ],
 )
-def test_run_killed_twice_resumes_with_identical_results(
-    strategy: str, point: str, killed: Killed, tmp_path: Path
-) -> None:
+def test_run_killed_twice_resumes_with_identical_results(strategy: str, point: str, tmp_path: Path) -> None:
     kills = [(point, 6), (point, 6 if point in PHASES else 9)]
     run = killed(build_scenario(strategy), tmp_path / "run", kills)
     assert_as_undisturbed(run, undisturbed(strategy))
 
 
-def test_buffered_run_killed_with_jobs_in_flight_resumes_identically(killed: Killed, tmp_path: Path) -> None:
+def test_buffered_run_killed_with_jobs_in_flight_resumes_identically(tmp_path: Path) -> None:
     scenario = ASYNCHRONOUS | CASES["ca2fl"] | {"checkpoint": {"every": 3}}
     resumed = killed(scenario, tmp_path / "killed", [("step", 8)])
     assert read_results(resumed) == read_results(fedsim.run(scenario, out=tmp_path / "whole"))
 
 
-def test_run_killed_before_first_checkpoint_restarts(killed: Killed, tmp_path: Path) -> None:
+def test_run_killed_before_first_checkpoint_restarts(tmp_path: Path) -> None:
     run = killed(
         build_scenario("fedstale"), tmp_path / "run", [(point, 1 + place % 3) for place, point in enumerate(PHASES)]
     )
     assert_as_undisturbed(run, undisturbed("fedstale"))
 
 
-def test_run_killed_in_every_round_gives_identical_results(killed: Killed, tmp_path: Path) -> None:
+def test_run_killed_in_every_round_gives_identical_results(tmp_path: Path) -> None:
     scenario = build_scenario("fedstale", checkpoint={"every": 1, "keep": 1})
     kills = [((*PHASES, *WRITING)[round % 11], round) for round in range(1, 13)]
     run = killed(scenario, tmp_path / "run", kills)

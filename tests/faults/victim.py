@@ -1,25 +1,16 @@
-"""Run a scenario in forked children and kill them at given points, so that many kills need only one import.
-
-Reads from standard input {"scenario", "folder", "kills": [[point, round], ...]} and runs the scenario until it ends
-by itself: the first child dies at the first point, the next one, which resumes, at the second, and so on. Prints how
-each child ended.
-"""
+"""Run a scenario in child processes, and kill them at given points."""
 
 from __future__ import annotations
 
-import gc
-import json
 import os
 import signal
-import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 from fedsim.api import read
-from fedsim.core import FedsimError
-from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.run import execute_run, resume
+from tests.fork_servers import call_in_process
 
 
 def killer(point: str, round: int) -> Callable[[str, int], None]:
@@ -33,37 +24,16 @@ def killer(point: str, round: int) -> Callable[[str, int], None]:
 
 
 def attempt(scenario: dict[str, Any], folder: Path, kill: tuple[str, int] | None) -> int:
-    """Start or resume a run in a child process. Return its exit code, or minus the signal that ended it."""
-    child = os.fork()
-    if child == 0:
-        code = 70
-        at = killer(*kill) if kill else lambda point, round: None
-        try:
-            if (folder / ".run.json").exists():
-                resume(folder, on_phase=at)
-            else:
-                execute_run(read(scenario, {}), out=folder, on_phase=at)
-            code = 0
-        except FedsimError as error:
-            sys.stderr.write(f"{error}\n")
-            code = error.exit_code
-        finally:
-            os._exit(code)
-    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    """Start or resume a run in this process."""
+    at = killer(*kill) if kill else lambda point, round: None
+    if (folder / ".run.json").exists():
+        resume(folder, on_phase=at)
+    else:
+        execute_run(read(scenario, {}), out=folder, on_phase=at)
+    return 0
 
 
-def main() -> None:
-    """Run the jobs from standard input, one per line."""
-    for line in sys.stdin:
-        job = json.loads(line)
-        build_experiment(read(job["scenario"], {}))  # The children inherit the modules that this imports.
-        gc.freeze()  # Otherwise a garbage collection in a child would copy all memory pages.
-        folder = Path(job["folder"])
-        ends = [attempt(job["scenario"], folder, tuple(kill)) for kill in job["kills"]]
-        ends.append(attempt(job["scenario"], folder, None))
-        sys.stdout.write(json.dumps(ends) + "\n")
-        sys.stdout.flush()
-
-
-if __name__ == "__main__":
-    main()
+def run_with_kills(scenario: dict[str, Any], folder: Path, kills: Sequence[tuple[str, int]]) -> None:
+    """Kill a run at the first point, resume it and kill it at the second, and so on. Then let it finish."""
+    ends = [call_in_process(attempt, scenario, folder, kill) for kill in (*kills, None)]
+    assert ends == [-signal.SIGKILL] * len(kills) + [0]

@@ -1,9 +1,6 @@
 """The global model and every client's model are bitwise identical on all engines, and after a kill and a resume."""
 
 import json
-import subprocess
-import sys
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -14,6 +11,7 @@ from fedsim.clients.kernels.lane_batching import LazyLaneTrainingResults
 from fedsim.clients.personal.trainer import PersonalTrainer
 from tests import commands
 from tests.clients.fakes import full_except
+from tests.faults.victim import run_with_kills
 from tests.personal.scenarios import METHODS, NORMALIZED, assert_identical_models, digits, ref, run_file
 
 RANDOM = {"participation": {"kind": "bernoulli", "probabilities": 0.6}, "strategy": {"name": "fedstale"}, "rounds": 5}
@@ -73,14 +71,10 @@ def test_ray_equals_the_serial_engine(name, tmp_path, cluster):
 def test_a_killed_run_resumes_with_the_same_client_models(tiers, tmp_path):
     scenarios = [CASES[name] | {"checkpoint": {"every": 2}, "memory": {"tier": tier}} for name, tier in tiers.items()]
     kills = [("step", 4), ("checkpoint.nodes", 4)]
-    jobs = [{"scenario": one, "folder": str(tmp_path / f"{k}"), "kills": kills} for k, one in enumerate(scenarios)]
-    victim = Path(__file__).parents[1] / "faults" / "victim.py"
-    lines = "".join(json.dumps(job) + "\n" for job in jobs)
-    done = subprocess.run([sys.executable, victim], input=lines, capture_output=True, text=True, check=True)
-    assert [json.loads(line) for line in done.stdout.splitlines()] == [[-9, -9, 0]] * len(jobs)
-    for job in jobs:
-        resumed = fedsim.resume(job["folder"])  # The run has finished, so this only opens it.
-        assert_identical_models(resumed, run_file(tmp_path, job["scenario"] | {"memory": {"tier": "ram"}}))
+    for number, scenario in enumerate(scenarios):
+        run_with_kills(scenario, tmp_path / f"{number}", kills)
+        resumed = fedsim.resume(tmp_path / f"{number}")  # The run has finished, so this only opens it.
+        assert_identical_models(resumed, run_file(tmp_path, scenario | {"memory": {"tier": "ram"}}))
 
 
 @pytest.mark.parametrize("name", full_except(CASES, "pfedme"))
