@@ -98,7 +98,8 @@ def test_processes_equal_serial(case, tmp_path):
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize("case", full_except(CASES, "ca2fl"))
+@pytest.mark.full
+@pytest.mark.parametrize("case", CASES)
 def test_ray_equals_serial(case, cluster, tmp_path):
     scenario = ASYNCHRONOUS | CASES[case]
     hosted = fedsim.run(scenario | {"engine": {"kind": "ray", "hosts": 2, "address": cluster}}, out=tmp_path / "hosted")

@@ -57,7 +57,8 @@ def test_worker_processes_equal_the_serial_engine(name, tmp_path, quick_hosts):
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize("name", full_except(CASES, "ditto with a private head"))
+@pytest.mark.full
+@pytest.mark.parametrize("name", CASES)
 def test_ray_equals_the_serial_engine(name, tmp_path, cluster):
     hosted = run_file(tmp_path, on_engine(CASES[name], {"kind": "ray", "hosts": 2, "address": cluster}))
     assert_identical_models(hosted, run_file(tmp_path, CASES[name]))
