@@ -3,7 +3,7 @@
     python -m benchmarks.buffered [million common] [--steps 2000] [--save]
 
 - `million`: 1,000,000 clients with log-normal speeds, on synthetic logistic regression with two local steps. FedBuff
-  has a concurrency of 1,000 and a buffer of 100. Synchronous FedAvg has 100 or 1,000 clients per round.
+  has a concurrency of 1,000 and a buffer of 100. Synchronous FedAvg has 100 clients per round.
 - `common`: 1,000 clients of the same kind with ten local steps, a concurrency of 100, and a buffer of 10 or 1. It
   includes APPFL's virtual-time simulator if `appfl` is installed.
 
@@ -26,7 +26,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from benchmarks.report import circumstances, save, table
+from benchmarks.report import publish, table
 from benchmarks.scale import _resident
 
 APPFL = "APPFL, buffer 10"
@@ -62,7 +62,6 @@ def list_cases(steps: int) -> dict[str, dict[str, dict[str, Any]]]:
         "million": {
             "buffer 100, concurrency 1,000": build_scenario(10**6, 20, steps, **buffered(100, 1000)),
             "synchronous, 100 per round": build_scenario(10**6, 20, steps // 10, **synchronous(100)),
-            "synchronous, 1,000 per round": build_scenario(10**6, 20, steps // 50, **synchronous(1000)),
         },
         "common": {
             "buffer 10": build_scenario(1000, 100, steps // 10, **buffered(10, 100)),
@@ -167,7 +166,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         scenario = {label: one for group in cases.values() for label, one in group.items()}[options.one]
         print(json.dumps((measure_appfl if options.one == APPFL else measure_fedsim)(scenario)))
         return
-    rows, before = [], circumstances()
+    rows = []
     for group in options.groups or cases:
         for label, scenario in cases[group].items():
             if label == APPFL and find_spec("appfl") is None:
@@ -181,10 +180,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             rows.append([label, *sizes, f"{result['rate']:,.0f}", memory])
             print(rows[-1], file=sys.stderr)
     header = ["", "clients", "steps", "client updates per CPU second", "MB after 10%, 50% and all of the steps"]
-    text = f"{table(header, rows)}\n\nFedBuff on logistic regression, serial engine, 4 nodes. {before}."
-    print(text)
-    if options.save:
-        save("Asynchronous server", text)
+    publish("Asynchronous server", table(header, rows), options.save)
 
 
 if __name__ == "__main__":

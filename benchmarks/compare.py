@@ -1,10 +1,10 @@
 """Compare fedsim with Flower's engine and a plain PyTorch loop, on the same data, model, local steps and cohort size.
 
-    python -m benchmarks.compare --workload W1 --rounds 20 [--repeat 3] [--save]
+    python -m benchmarks.compare --workload W1 [--rounds 20] [--repeat 3] [--save]
 
 The systems run one after the other, each in a new process, and this is repeated `--repeat` times. Ratios are computed
 within each repetition and their median is reported, so a temporary slowdown of the machine affects both sides alike.
-`--save` writes the table to benchmarks/results.md. `--only` selects systems.
+The variable PFL names the folder where pfl-research is installed. `--only` selects systems.
 """
 
 from __future__ import annotations
@@ -22,11 +22,13 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.contestants import CONTESTANTS
-from benchmarks.report import circumstances, save, table
+from benchmarks.report import publish, table
 from benchmarks.workloads import WORKLOADS
 
 LIMIT_S = 300
 """The time limit for one measurement. Flower's engine waits forever if one of its components has failed."""
+FLOWER_ROUNDS = 6
+"""Flower's rounds are so slow that a few give a steady median."""
 
 
 @dataclass(frozen=True)
@@ -40,6 +42,8 @@ class Measured:
 
 def turn(name: str, workload: str, rounds: int, data: Path) -> Measured:
     """Measure one system, such as fedsim or Flower, once in a new process."""
+    if name == "Flower's engine":
+        rounds = min(rounds, FLOWER_ROUNDS)
     command = [sys.executable, "-m", "benchmarks.turn", name, "--workload", workload]
     command += ["--rounds", str(rounds), "--data", str(data), "--launched", repr(time.time())]
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}  # Ray's workers need it.
@@ -85,7 +89,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     names = options.only or list(CONTESTANTS)
     turns: dict[str, list[Measured]] = {name: [] for name in names}
-    before = circumstances()
     with tempfile.TemporaryDirectory() as folder:
         data = WORKLOADS[options.workload].write(Path(folder) / "data.npz")
         for number in range(options.repeat):
@@ -94,12 +97,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 print(f"#{number + 1}: {name:28} {turns[name][-1].round_s * 1e3:10.2f} ms per round", file=sys.stderr)
     speedups = ["speedup over Flower", "speedup over plain loop"]
     header = ["", "ms per round", "client updates/s", *speedups, "s to round 1", "peak GB"]
-    text = table(header, rows(turns, WORKLOADS[options.workload].cohort))
-    text += f"\n\n{options.rounds} rounds, median of {options.repeat} repetitions. {before} before, "
-    text += circumstances().rpartition("load ")[2] + " after."
-    print(text)
-    if options.save:
-        save(f"{options.workload}, throughput", text)
+    publish(options.workload, table(header, rows(turns, WORKLOADS[options.workload].cohort)), options.save)
 
 
 if __name__ == "__main__":

@@ -20,10 +20,6 @@ from benchmarks.offline import offline_environment
 from benchmarks.workloads import Workload
 
 
-def no_pause() -> None:
-    """Do nothing. This is the default `pause`, which `benchmarks.convolution` replaces to alternate between systems."""
-
-
 def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[list[float], int]:
     """Run a workload in fedsim. A round ends when its event is emitted, so all work between rounds counts."""
     from fedsim.api import read
@@ -48,9 +44,7 @@ def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[
         return ends, run.summary["peak_rss_bytes"]
 
 
-def plain(
-    workload: Workload, rounds: int, data: Path, device: str = "cpu", pause: Callable[[], None] = no_pause
-) -> tuple[list[float], int]:
+def plain(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tuple[list[float], int]:
     """Run FedAvg as a plain PyTorch loop: one client after another, on one thread, averaged in float64."""
     import torch
 
@@ -61,7 +55,6 @@ def plain(
     start = {name: value.clone() for name, value in module.state_dict().items()}
     stream, ends = np.random.default_rng(1), []
     for _ in range(rounds):
-        pause()
         totals = {name: torch.zeros_like(value, dtype=torch.float64) for name, value in start.items()}
         for client in np.sort(stream.choice(workload.clients, workload.cohort, replace=False)):
             module.load_state_dict(start)
@@ -132,9 +125,7 @@ def flower(workload: Workload, rounds: int, data: Path) -> tuple[list[float], in
     return ends, peaks[0]
 
 
-def pfl(
-    workload: Workload, rounds: int, data: Path, device: str = "cpu", pause: Callable[[], None] = no_pause
-) -> tuple[list[float], int]:
+def pfl(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tuple[list[float], int]:
     """Run FedAvg in pfl-research 0.6, in one process. The variable PFL names the folder where it is installed."""
     sys.path.append(os.environ["PFL"])
     os.environ["PFL_PYTORCH_DEVICE"] = device
@@ -156,14 +147,9 @@ def pfl(
     ends: list[float] = []
 
     class Clock(TrainingProcessCallback):  # type: ignore[misc]  # pfl-research has no types here
-        def on_train_begin(self, *, model: Any) -> Any:
-            pause()
-            return Metrics()
-
         def after_central_iteration(self, aggregate_metrics: Any, model: Any, *, central_iteration: int) -> Any:
             _wait_for(device)
             ends.append(time.time())
-            pause()
             return False, Metrics()
 
     class Net(torch.nn.Module):
@@ -245,7 +231,6 @@ CONTESTANTS: dict[str, Callable[[Workload, int, Path], tuple[list[float], int]]]
     "fedsim serial, 1 node": _fedsim(kind="serial", nodes=1),
     "fedsim serial, 4 nodes": _fedsim(kind="serial", nodes=4),
     "fedsim processes x 2, 2 nodes": _fedsim(kind="processes", nodes=2, hosts=2),
-    "fedsim processes x 2, 4 nodes": _fedsim(kind="processes", nodes=4, hosts=2),
     "fedsim ray x 2, 2 nodes": _fedsim(kind="ray", nodes=2, hosts=2),
     "Flower's engine": flower,
     "pfl-research": pfl,

@@ -1,7 +1,7 @@
 """DP-SGD beside Opacus: time and peak memory of one client's training, on one thread.
 
     pip install opacus
-    python benchmarks/dp_sgd.py
+    python -m benchmarks.dp_sgd
 
 Both train the same module on Poisson batches of the same tensors, with clipping, noise and SGD. Opacus runs in its
 default mode (`hooks`) and with ghost clipping. The memory is the peak of PyTorch's allocations during training.
@@ -21,6 +21,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from benchmarks.report import publish, table
 from fedsim.clients.node import Node
 from fedsim.core import Task
 from fedsim.engine.experiment import Experiment, build_experiment
@@ -97,11 +98,11 @@ def measure_peak_bytes(train: Callable[[], object]) -> int:
 
 
 def main() -> None:
-    """Print one table."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--batch-size", type=int, default=64)
     parser.add_argument("--steps", type=int, default=20)
     parser.add_argument("--repeats", type=int, default=5)
+    parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     options = parser.parse_args()
     warnings.simplefilter("ignore")
     contestants = {
@@ -109,18 +110,20 @@ def main() -> None:
         "Opacus": partial(prepare_opacus, "hooks"),
         "Opacus, ghost clipping": partial(prepare_opacus, "ghost"),
     }
-    print("| Model | Library | CPU ms per step | Peak MB |\n|---|---|--:|--:|")
+    rows = []
     for title, model in MODELS.items():
         with tempfile.TemporaryDirectory() as folder:
             experiment = build(Path(folder), model, options.batch_size, options.steps)
-        for name, prepare in contestants.items():
+        rows.append([title])
+        for prepare in contestants.values():
             train, seconds = prepare(experiment), []
             for _ in range(options.repeats + 1):
                 start = time.process_time()
                 train()
                 seconds.append(time.process_time() - start)
             step_ms = 1e3 * np.median(seconds[1:]) / options.steps
-            print(f"| {title} | {name} | {step_ms:.1f} | {measure_peak_bytes(train) / 1e6:.1f} |")
+            rows[-1].append(f"{step_ms:.1f} ms, {measure_peak_bytes(train) / 1e6:.1f} MB")
+    publish("DP-SGD", table(["Model", *contestants], rows), options.save)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""Measure lazily loaded datasets: `python -m benchmarks.lazy [--images 2000] [--pairs 3] [--only memory|speed]`.
+"""Measure lazily loaded datasets: `python -m benchmarks.lazy [--images 2000] [--pairs 3] [--rounds 8]`.
 
 A small CNN trains on JPEG files of 320 x 256 pixels, cropped at random to 224 x 224, on one thread.
 
 - Memory: the peak resident size of a whole run, on `--images` images and on ten times as many. A fifth of them are
-  the test set. With `--tiny-test`, the test set has four images, which shows the memory of training alone.
+  the test set.
 - Speed: the CPU time of a whole run against a plain `DataLoader` loop with the same Dataset, model and number
   of steps. The two alternate in one process, and the median of the ratios is printed.
 """
@@ -29,6 +29,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, RandomSampler
 
 import fedsim
+from benchmarks.report import publish, table
 from fedsim.data.images.decoding import draw_random_crop
 
 SIZE, CLASSES, BATCH, CLIENTS, STEPS = 224, 4, 32, 2, 8
@@ -127,29 +128,25 @@ def main() -> None:
     parser.add_argument("--images", type=int, default=2000)
     parser.add_argument("--pairs", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=8)
-    parser.add_argument("--tiny-test", action="store_true")
-    parser.add_argument("--only", choices=["memory", "speed"])
-    chosen, kinds = parser.parse_args(), ("Dataset", "image_folder")
+    parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
+    chosen = parser.parse_args()
+    kinds, rows = ("image_folder", "Dataset"), []
     torch.set_num_threads(1)
     with TemporaryDirectory() as name:
         folder = Path(name)
-        few = write_images(folder / "few", chosen.images)
-        test = write_images(folder / "test", CLASSES)
-        if chosen.only != "speed":
-            held = test if chosen.tiny_test else ""
-            many = write_images(folder / "many", 10 * chosen.images)
+        images = {count: write_images(folder / f"{count}", count) for count in (chosen.images, 10 * chosen.images)}
+        for count, train in images.items():
+            peaks = [f"{peak_megabytes(scenario(kind, 1, train), folder):.0f} MB" for kind in kinds]
+            rows.append([f"Peak memory, {count:,} images", *peaks])
+        few, test = images[chosen.images], write_images(folder / "test", CLASSES)
+        ratios: dict[str, list[float]] = {kind: [] for kind in kinds}
+        fedsim_seconds(kinds[0], few, test, 1, folder)  # The first run imports modules.
+        for _ in range(chosen.pairs):
+            plain = plain_seconds(few, chosen.rounds)
             for kind in kinds:
-                small, large = (peak_megabytes(scenario(kind, 1, images, held), folder) for images in (few, many))
-                print(f"{kind}: {small:.0f} MB, and {large:.0f} MB for ten times the images: {large / small:.2f}")
-        if chosen.only != "memory":
-            ratios: dict[str, list[float]] = {kind: [] for kind in kinds}
-            fedsim_seconds(kinds[0], few, test, 1, folder)  # The first run imports modules.
-            for _ in range(chosen.pairs):
-                plain = plain_seconds(few, chosen.rounds)
-                for kind in kinds:
-                    ratios[kind].append(plain / fedsim_seconds(kind, few, test, chosen.rounds, folder))
-            for kind, found in ratios.items():
-                print(f"{kind}: {median(found):.2f} of a plain loop's speed ({min(found):.2f} to {max(found):.2f})")
+                ratios[kind].append(plain / fedsim_seconds(kind, few, test, chosen.rounds, folder))
+    rows.append(["Speed relative to the plain loop", *(f"{median(ratios[kind]):.2f}" for kind in kinds)])
+    publish("Lazy datasets", table(["", "`image_folder`", "`Dataset` with `lazy: true`"], rows), chosen.save)
 
 
 if __name__ == "__main__":

@@ -25,12 +25,14 @@ import torch
 from torch import nn
 
 import fedsim
+from benchmarks.report import publish, table
 from benchmarks.workloads import CLASSES, WORKLOADS, Workload
 from fedsim.api import read
 from fedsim.engine.run.run import execute_run
 
 MLPS = {"Q": WORKLOADS["Q"], "W1": WORKLOADS["W1"], "W2": WORKLOADS["W2"]}
 ROUNDS = {"Q": 50, "W1": 30, "W2": 10}
+FLUKE_METHODS = ("fedavg", "fedper", "ditto")
 WARM_UP = 4
 """Rounds that are not timed."""
 
@@ -77,20 +79,25 @@ def time_fluke(workload: Workload, rounds: int, method: str) -> float:
 
 
 def compare_speed(folder: Path, chosen: argparse.Namespace) -> None:
+    methods, rows = ["fedavg", *chosen.methods], []
     for name in chosen.workloads:
-        workload, methods = MLPS[name], ["fedavg", *chosen.methods]
+        workload = MLPS[name]
         data = workload.write(folder / f"{name}.npz")
         rates: dict[str, list[float]] = {method: [] for method in methods}
         for repeat in range(chosen.repeats):
             for method in methods[:: -1 if repeat % 2 else 1]:
                 rates[method].append(time_fedsim(workload, data, ROUNDS[name], method))
+        cells = [name]
         for method in methods:
             ratio = median(np.divide(rates[method], rates["fedavg"]))
-            line = f"{name:3} {method:8} {median(rates[method]):9,.0f} updates/s  {ratio:.2f} of FedAvg"
+            cells.append(f"{median(rates[method]):,.0f}" + ("" if method == "fedavg" else f" ({ratio:.2f})"))
+        for method in FLUKE_METHODS if chosen.fluke else ():
             # fluke cannot split a single layer into a shared and a private part.
-            if chosen.fluke and method in ("fedavg", "ditto", *(() if name == "W1" else ("fedper",))):
-                line += f"  fluke {time_fluke(workload, ROUNDS[name] // 5, method):6,.0f} updates/s"
-            print(line, flush=True)
+            is_possible = (name, method) != ("W1", "fedper")
+            cells.append(f"{time_fluke(workload, ROUNDS[name] // 5, method):,.0f}" if is_possible else "-")
+        rows.append(cells)
+    others = [f"fluke {method}" for method in FLUKE_METHODS if chosen.fluke]
+    publish("Personalization", table(["Workload", *methods, *others], rows), chosen.save)
 
 
 def measure_growth(workload: Workload, data: Path, rounds: int, method: str) -> tuple[int, int]:
@@ -143,6 +150,7 @@ def main() -> None:
     parser.add_argument("--fluke", action="store_true")
     parser.add_argument("--memory", action="store_true")
     parser.add_argument("--scoring", action="store_true")
+    parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     chosen = parser.parse_args()
     with TemporaryDirectory() as name:
         if chosen.memory:

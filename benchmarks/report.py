@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import platform
 import re
+import shlex
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -12,6 +14,7 @@ from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 
 RESULTS = Path(__file__).with_name("results.md")
 README = Path(__file__).parents[1] / "README.md"
+LOAD_AT_START = os.getloadavg()[0]
 SHOWN = ("W1", "W2")
 HEADLINE_ROWS = (
     "fedsim serial, 1 node",
@@ -36,22 +39,34 @@ def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def circumstances() -> str:
-    """Describe the hardware, the software versions and the load average, which all affect timings."""
+    """Describe the hardware, the software versions and the load average before the benchmark."""
     found = set_reproducible_numerics()
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     return (
         f"{found['processor']}, {os.cpu_count()} cores, {memory:.0f} GiB; Python {platform.python_version()}, torch "
         f"{found['torch']} ({found['cpu_capability']}, {found['threads']} thread); "
-        f"load {os.getloadavg()[0]:.1f}"
+        f"load {LOAD_AT_START:.1f}"
     )
 
 
+def publish(section: str, text: str, should_save: bool) -> None:
+    """Print a table with the command and the circumstances that gave it, and optionally save it in a section."""
+    arguments = [word for word in sys.argv[1:] if word != "--save"]
+    command = shlex.join(["python", "-m", f"benchmarks.{Path(sys.argv[0]).stem}", *arguments])
+    text += f"\n\n`{command}`. {circumstances()}."
+    print(text)
+    if should_save:
+        save(section, text)
+
+
 def save(section: str, text: str) -> None:
-    """Replace the text of a section of the results page, and update the README's table."""
-    whole = RESULTS.read_text() if RESULTS.exists() else "# Benchmarks\n"
-    block = f"## {section}\n\n{text.strip()}\n"
-    found = re.compile(rf"^## {re.escape(section)}\n.*?(?=^## |\Z)", re.MULTILINE | re.DOTALL)
-    changed = found.sub(lambda _: block + "\n", whole) if found.search(whole) else f"{whole.rstrip()}\n\n{block}"
+    """Replace a section of the results page from its first table on, and update the README's table."""
+    whole = RESULTS.read_text()
+    found = re.search(rf"^(##+ {re.escape(section)}\n.*?)(?:^\|.*?)?(?=^##|\Z)", whole, re.MULTILINE | re.DOTALL)
+    if found is None:
+        changed = f"{whole}\n## {section}\n\n{text.strip()}"
+    else:
+        changed = f"{whole[: found.start()]}{found[1].rstrip()}\n\n{text.strip()}\n\n{whole[found.end() :]}"
     RESULTS.write_text(changed.rstrip() + "\n")
     if README.exists():
         README.write_text(_SPEED.sub(lambda _: speed(RESULTS.read_text()), README.read_text()))
@@ -64,7 +79,7 @@ def speed(results: str) -> str:
     """Return the README's table of client updates per second, from the text of the results page."""
     rates: dict[str, list[str]] = {name: [] for name in HEADLINE_ROWS}
     for workload in SHOWN:
-        section = re.search(rf"^## {workload}, throughput.*?(?=^## |\Z)", results, re.MULTILINE | re.DOTALL)
+        section = re.search(rf"^### {workload}\n.*?(?=^##|\Z)", results, re.MULTILINE | re.DOTALL)
         rows = [line.strip("| ").split(" | ") for line in (section[0] if section else "").splitlines()]
         measured = {row[0]: row[2] for row in rows if row[0] in rates}
         for name, found in rates.items():

@@ -30,6 +30,7 @@ from flwr.serverapp import strategy as flower
 from flwr.supercore.task_identity import TaskIdentity
 from threadpoolctl import threadpool_limits
 
+from benchmarks.report import publish, table
 from fedsim.core import Cohort, Layout, Population, ServerContext
 from fedsim.core.aggregation_requests import DELTA, ClientBatchVectors
 from fedsim.core.row_blocks import RowBlocks
@@ -149,16 +150,17 @@ def measure_peak(call: Callable[[], Any]) -> int:
 
 
 def main() -> int:
-    """Print one line per rule, and return 1 if a rule misses a limit."""
+    """Print one row per rule, and return 1 if a rule misses a limit."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rows", type=int, default=100)
     parser.add_argument("--size", type=int, default=1_000_000)
     parser.add_argument("--only", default="")
+    parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     rows = np.random.default_rng(0).standard_normal((arguments.rows, arguments.size), np.float32)
-    f, replies, misses = arguments.rows // 5, build_replies(rows), 0
-    print(f"{'rule':<18}{'fedsim s':>9}{'byzfl s':>9}{'Flower s':>9}{'peak / rows':>13}")
+    f, replies = arguments.rows // 5, build_replies(rows)
+    lines, missed = [], []
     for name in (name for name in (*RULES, "nnm+trimmed_mean") if arguments.only in name):
         forms = (torch.from_numpy, np.asarray) if name in ("median", "trimmed_mean") else (torch.from_numpy,)
         ours = partial(prepare_fedsim, name, f, replies, rows[0])
@@ -167,11 +169,14 @@ def main() -> int:
             seconds, stock, *by_form = measure_seconds([ours, partial(prepare_flower, name, f, rows), *others])
         byzfl = min(by_form)
         peak = 1 + measure_peak(ours()) / rows.nbytes
-        missed = seconds > byzfl or seconds > stock or peak > MEMORY_LIMIT
-        misses += missed
-        line = f"{name:<18}{seconds:>9.3f}{byzfl:>9.3f}{stock:>9.3f}{peak:>13.2f}"
-        print(line.replace("nan", "  -"), "MISSED" if missed else "", flush=True)
-    return int(misses > 0)
+        if seconds > byzfl or seconds > stock or peak > MEMORY_LIMIT:
+            missed.append(name)
+        cells = (f"{value:.2f}".replace("nan", "-") for value in (seconds, byzfl, stock, peak))
+        lines.append([f"`{name}`", *cells])
+    publish("Robust rules", table(["Rule", "fedsim", "byzfl", "Flower", "Peak memory"], lines), arguments.save)
+    if missed:
+        print("too slow or too large:", *missed, file=sys.stderr)
+    return int(bool(missed))
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
 """Measure the seconds per round and the driver's memory growth with large populations and large stored updates.
 
-    python -m benchmarks.scale [million-fedavg million-fedau population memories] [--rounds 10] [--save]
+    python -m benchmarks.scale [million population memories] [--rounds 10] [--save]
 
-- `million-*`: 1,000,000 clients, each participating with probability 1 % (about 10,000 per round), on synthetic
+- `million`: 1,000,000 clients, each participating with probability 1 % (about 10,000 per round), on synthetic
   logistic regression with two local steps.
-- `population`: the same cohort size from 100,000, one million and ten million clients.
+- `population`: the same cohort size from 100,000 and from ten million clients.
 - `memories`: FedVARP with 100 of 10,000 clients per round and W3's CNN of 1.66 million parameters. The stored updates
   are on disk (up to 6.6 GB in 10 rounds, removed afterwards).
 
@@ -19,14 +19,13 @@ import json
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.report import circumstances, save, table
+from benchmarks.report import publish, table
 from benchmarks.workloads import WORKLOADS
 
 IMAGES = "images.npz"
@@ -59,18 +58,16 @@ def memories(rounds: int) -> dict[str, Any]:
 def cases(rounds: int) -> dict[str, dict[str, dict[str, Any]]]:
     """Return the scenarios of each case by label."""
     return {
-        "million-fedavg": {"1,000,000 clients, fedavg": million("fedavg", 10**6, 10**4, rounds)},
-        "million-fedau": {"1,000,000 clients, fedau": million("fedau", 10**6, 10**4, rounds)},
+        "million": {"1,000,000 clients, fedavg": million("fedavg", 10**6, 10**4, rounds)},
         "population": {
-            f"{count:,} clients, 1,000 per round": million("fedavg", count, 1000, rounds)
-            for count in (10**5, 10**6, 10**7)
+            f"{count:,} clients, 1,000 per round": million("fedavg", count, 1000, rounds) for count in (10**5, 10**7)
         },
         "memories": {"10,000 clients, fedvarp, 1.66 M parameters, tier disk": memories(rounds)},
     }
 
 
 def measure(scenario: dict[str, Any]) -> dict[str, float]:
-    """Run a scenario in this process. Return the seconds per round of each phase, and the growth in memory."""
+    """Run a scenario in this process. Return the seconds per round, and the growth in memory and on disk."""
     import fedsim.engine.run.session  # noqa: F401 - imports must not count as growth
     from fedsim.api import read
     from fedsim.engine.run.run import execute_run
@@ -80,16 +77,14 @@ def measure(scenario: dict[str, Any]) -> dict[str, float]:
         if scenario["data"].get("path") == IMAGES:
             few = replace(WORKLOADS["W3"], clients=10_000, examples=2)
             scenario["data"]["path"] = str(few.write(Path(folder) / IMAGES))
-        before, began = _resident(), time.perf_counter()
+        before = _resident()
         run = execute_run(read(scenario, {}), out=Path(folder) / "run", on_phase=lambda *_: seen.append(_resident()))
         frame = run.rounds.pivot_table(index="round", columns="metric", values="value")
         disk = sum(path.stat().st_blocks * 512 for path in (Path(folder) / "run" / "memory").glob("*"))
-    names = ("round_s", "choose_s", "train_s", "step_s", "record_s", "cohort_size")
+    names = ("round_s", "cohort_size")
     rounds = frame.loc[2:] if len(frame) > 3 else frame
     return {
         **{name: float(median(rounds[name].dropna())) for name in names},
-        "total_s": time.perf_counter() - began,
-        "startup_s": run.summary["timing"]["startup_s"],
         "growth_bytes": max(seen) - before,
         "disk_bytes": disk,
     }
@@ -103,9 +98,8 @@ def _resident() -> int:
 
 def row(label: str, found: dict[str, float]) -> list[str]:
     """Return the table row for one measured scenario."""
-    seconds = [f"{found[name]:.3f}" for name in ("round_s", "choose_s", "train_s", "step_s", "record_s")]
     growth = [f"{found[name] / 1e9:.2f}" for name in ("growth_bytes", "disk_bytes")]
-    return [label, f"{found['cohort_size']:,.0f}", *seconds, *growth]
+    return [label, f"{found['cohort_size']:,.0f}", f"{found['round_s']:.3f}", *growth]
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -121,18 +115,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
         print(json.dumps(measure(scenario)))
         return
     rows = []
-    before = circumstances()
     for case in options.cases or known:
         for label in known[case]:
             command = [sys.executable, "-m", "benchmarks.scale", "--one", label, "--rounds", str(options.rounds)]
             done = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True)
             rows.append(row(label, json.loads(done.stdout.splitlines()[-1])))
             print(rows[-1], file=sys.stderr)
-    header = ["", "cohort", "s per round", "choose", "train", "step", "record", "memory growth, GB", "disk, GB"]
-    text = f"{table(header, rows)}\n\nSerial engine, 4 nodes, {options.rounds} rounds, medians. {before}."
-    print(text)
-    if options.save:
-        save("Scale", text)
+    publish("Scale", table(["", "cohort", "s per round", "memory growth, GB", "disk, GB"], rows), options.save)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Compare step hooks with plain PyTorch loops: `python -m benchmarks.step_hooks [--clients 32] [--repeats 5]`.
 
-Each client takes five steps on batches of 16 random images. It prints the median CPU microseconds per client and step
-and the median ratio, and checks that both give the same updates.
+Each client takes five steps on batches of 16 random images. It prints the median ratio of the CPU times, and
+checks that both give the same updates.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cosine_similarity, cross_entropy, softplus
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
+from benchmarks.report import publish, table
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientHooks, LocalTrainingConfig
 from fedsim.core.client_hooks import ClientHookInputs, TrainingAdjustments
@@ -30,9 +31,9 @@ from fedsim.strategies.objectives.moon import Moon
 
 STEPS, BATCH, RATE = 5, 16, 0.05
 MODELS = {
-    "mlp 64-32": (Mlp(hidden=(32,)), (64,)),
-    "mlp 784-200": (Mlp(hidden=(200,)), (784,)),
-    "cnn": (Cnn(channels=(8, 16), dense=(32,)), (1, 16, 16)),
+    "MLP 64-32-10": (Mlp(hidden=(32,)), (64,)),
+    "MLP 784-200-10": (Mlp(hidden=(200,)), (784,)),
+    "Small CNN": (Cnn(channels=(8, 16), dense=(32,)), (1, 16, 16)),
 }
 
 
@@ -114,14 +115,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--clients", type=int, default=32)
     parser.add_argument("--repeats", type=int, default=5)
+    parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     options = parser.parse_args()
     generator, count = np.random.default_rng(0), options.clients * BATCH
-    print("| model | hook | fedsim (us) | plain loop (us) | speedup |\n|---|---|--:|--:|--:|")
+    rows = []
     for name, (model, shape) in MODELS.items():
         x, y = generator.standard_normal((count, *shape), np.float32), generator.integers(0, 10, count)
         data = Partitioned(x, y, np.arange(count), np.arange(0, count + 1, BATCH), 10, None)
         trainer = Trainer(model, LocalTrainingConfig(local_steps=STEPS, batch_size=BATCH, lr=RATE), data, seed=0)
         stored = np.stack([move(trainer.create_initial_model(), client) for client in range(options.clients)])
+        rows.append([name])
         for hook in (Flip(), Moon(), FedSAM()):
             method = type(hook).__name__
             loops = [
@@ -131,8 +134,8 @@ def main() -> None:
             (ours, plain), (got, wanted) = measure([*loops], options.repeats)
             # Rounding can flip a ReLU of a few clients.
             assert np.median(np.abs(got - wanted).max(axis=1)) < 1e-5, (name, method)
-            times = f"{np.median(ours):.0f} | {np.median(plain):.0f} | {np.median(plain / ours):.2f}"
-            print(f"| {name} | {method} | {times} |", flush=True)
+            rows[-1].append(f"{np.median(plain / ours):.2f}")
+    publish("Client hooks", table(["Model", "Label flips", "MOON", "FedSAM"], rows), options.save)
 
 
 if __name__ == "__main__":

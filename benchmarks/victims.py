@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import random
 import signal
 import subprocess
 import sys
@@ -119,20 +118,3 @@ def as_documented(command: Command, victim: str) -> str:
     summary = read_summary(command.out)
     recorded = summary["status"], summary["reason"]
     return "" if recorded == ("failed", errors.strip()) else f"the summary says {recorded}"
-
-
-def killed_at_random(out: Path, scenario: dict[str, object], victim: str, dice: random.Random, rounds: int) -> str:
-    """Kill one process of a run after a random round, and resume if needed. Describe any undocumented behavior."""
-    moment, pause = dice.randrange(1, rounds - 5), dice.uniform(0.0, 0.1)
-    command = Command(out, scenario)
-    if not until(lambda: command.rounds() >= moment or command.process.poll() is not None):
-        command.process.kill()
-        return f"the run did not reach round {moment}"
-    Event().wait(pause)
-    command.kill(victim)
-    print(f"{victim} killed after {moment} rounds", flush=True)
-    wrong = as_documented(command, victim)
-    if wrong or CODES[victim] == 0:
-        return wrong
-    code, errors = Command(out).ended()
-    return f"resume ended with {code}: {errors}" if code else ""
