@@ -18,7 +18,7 @@ from packaging.version import Version
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = PROJECT["optional-dependencies"]
-USER_EXTRAS = [name for name in EXTRAS if name not in ("test", "docs", "bench")]
+USER_EXTRAS = [name for name in EXTRAS if name not in ("test", "docs")]
 RUNTIME = [
     Requirement(text) for text in (*PROJECT["dependencies"], *(text for name in USER_EXTRAS for text in EXTRAS[name]))
 ]
