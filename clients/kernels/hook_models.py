@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch._utils import _flatten_dense_tensors
 
-from fedsim.clients.kernels.gradient_accumulation import compute_model_output
+from fedsim.clients.kernels.gradient_accumulation import compute_gradients, compute_model_output
 from fedsim.core import Layout, ScenarioError
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import evaluation_mode
@@ -134,6 +134,8 @@ class ModuleModel:
     Attributes
     ----------
     is_custom, running_stats_layers, uses_backward : as in `SequentialKernel`.
+    may_move_weights : whether the parameters may get other memory, because the module has no views of them and does
+        not write into them.
     key : the seed of a custom module's random draws in this step.
     """
 
@@ -143,11 +145,13 @@ class ModuleModel:
     is_custom: bool = False
     running_stats_layers: tuple[nn.Module, ...] = ()
     uses_backward: bool = False
+    may_move_weights: bool = False
     key: int = 0
     unused: Collection[int] = ()
 
     def __post_init__(self) -> None:
         self.weights: list[Tensor] = [*list_trainable_parameters(self.module)]
+        self._own_memory = [weight.data for weight in self.weights]
         self._sizes = [weight.numel() for weight in self.weights]
         self._slots = [
             (layer, key)
@@ -171,6 +175,9 @@ class ModuleModel:
         keeps_weights = self.is_custom or any(isinstance(layer, nn.RNNBase) for layer in self._layers)
         is_plain = not self.uses_backward and all(weight.is_contiguous() for weight in self.weights)
         self._swaps_weights = is_plain and not keeps_weights
+        # cuDNN needs the weights of an RNN in one block.
+        is_movable = all(weight.is_cpu and not weight.data_ptr() % ALIGNMENT for weight in self.weights)
+        self._moves_weights = is_plain and is_movable and self.may_move_weights
 
     def remember_buffers(self) -> None:
         """Keep the current buffers for frozen models."""
@@ -182,7 +189,7 @@ class ModuleModel:
     def predict(self, x: Tensor) -> ForwardPass:
         # A custom module may modify its input.
         x = x.clone() if self.is_custom else x
-        with evaluation_mode(self.running_stats_layers if len(x) == 1 else ()):
+        with evaluation_mode(self.running_stats_layers) if x.shape[0] == 1 else nullcontext():
             return self.recorder.record(lambda: compute_model_output(self.module, x, self.precision))
 
     def predict_frozen(self, params: Tensor, x: Tensor, buffers: Mapping[str, Tensor]) -> ForwardPass:
@@ -193,6 +200,13 @@ class ModuleModel:
             return self.predict(x)
 
     def differentiate(self, objective: Callable[[StepModel], tuple[Tensor, Extra]]) -> tuple[Tensor, Extra]:
+        gradients, extra = self.differentiate_tensors(objective)
+        return _flatten(gradients), extra
+
+    def differentiate_tensors(
+        self, objective: Callable[[StepModel], tuple[Tensor, Extra]]
+    ) -> tuple[list[Tensor], Extra]:
+        """Like `differentiate`, with one gradient for each parameter tensor."""
         with torch.enable_grad():
             loss, extra = objective(self)
         if self.uses_backward:
@@ -200,13 +214,28 @@ class ModuleModel:
             loss.backward()  # type: ignore[no-untyped-call]
             gradients = [weight.grad for weight in self.weights]
         else:
-            gradients = list(torch.autograd.grad(loss, self.weights, allow_unused=True))
+            gradients = list(compute_gradients(loss, self.weights))
         self.unused = {k for k, gradient in enumerate(gradients) if gradient is None}
         parts = [
             torch.zeros_like(weight) if gradient is None else gradient.to_dense() if gradient.is_sparse else gradient
             for weight, gradient in zip(self.weights, gradients, strict=True)
         ]
-        return _flatten(parts), extra
+        return parts, extra
+
+    def load(self, weights: Sequence[Tensor]) -> None:
+        """Give the module a client's weights. It may use their memory until `unload` is called."""
+        if not self._moves_weights:
+            for weight, values in zip(self.weights, weights, strict=True):
+                weight.data.copy_(values)
+            return
+        for weight, own, values in zip(self.weights, self._own_memory, weights, strict=True):
+            # The detour through NumPy turns an inference tensor into one that autograd accepts.
+            weight.data = own.copy_(values) if values.data_ptr() % ALIGNMENT else torch.from_numpy(values.numpy())
+
+    def unload(self) -> None:
+        """Give the parameters their own memory again."""
+        for weight, own in zip(self.weights, self._own_memory, strict=True) if self._moves_weights else ():
+            weight.data = own
 
     @contextmanager
     def at(self, params: Tensor | None) -> Iterator[StepModel]:
@@ -244,8 +273,10 @@ class ModuleModel:
         # writes through `.data`, nor a tensor that is replaced.
         own_buffers = [layer._buffers[key] for layer, key in self._slots]
         own_weights = None
-        if params is not None:
-            own_weights = self.weights if self._swaps_weights else [weight.data.clone() for weight in self.weights]
+        if params is not None and self._swaps_weights:
+            own_weights = self.weights
+        elif params is not None:
+            own_weights = [weight.data if self._moves_weights else weight.data.clone() for weight in self.weights]
         try:
             self._write(None if params is None else self._split(params), buffers)
             yield
@@ -264,6 +295,9 @@ class ModuleModel:
             self.weights = weights
             for parameters, key, index in self._weight_slots:
                 parameters[key] = weights[index]
+        elif weights is not None and self._moves_weights:
+            for weight, values in zip(self.weights, weights, strict=True):
+                weight.data = values.clone() if values.data_ptr() % ALIGNMENT else values
         elif weights is not None:
             for weight, values in zip(self.weights, weights, strict=True):
                 weight.data.copy_(values)

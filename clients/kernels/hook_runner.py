@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy.typing as npt
 from torch import Tensor
@@ -22,6 +22,8 @@ from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.models.modules import random_generators
 from fedsim.plugins.randomness import rejecting_unseeded_generators
+
+Result = TypeVar("Result")
 
 
 @contextmanager
@@ -84,10 +86,17 @@ class LaneHooks(LaneInputs):
 
     def compute_gradient(self, step: Step) -> tuple[Tensor, Tensor]:
         """Return the task's loss and the adjusted flat gradient of a client's step."""
+        return self._run_pass(step, lambda own: own.compute_gradient(self.gradient_hooks))
+
+    def compute_gradient_tensors(self, step: Step) -> tuple[Tensor, list[Tensor]]:
+        """Like `compute_gradient`, with one gradient for each parameter tensor, which the caller may overwrite."""
+        return self._run_pass(step, Step.compute_gradient_tensors)
+
+    def _run_pass(self, step: Step, compute: Callable[[Step], Result]) -> Result:
         # This is the key with which `SequentialKernel` seeds a module, so hooks change no dropout mask.
         self._seed_generators(step, "draws")
         step = step.copy_with(reports={})
-        result = step.compute_gradient(self.gradient_hooks)
+        result = compute(step)
         assert isinstance(step.row, int)
         self.record_step([step.row], step.number, {name: value[None] for name, value in step.reports.items()})
         return result

@@ -25,6 +25,7 @@ from fedsim.clients.kernels.hook_models import (
     StepModel,
     split_into_named_tensors,
 )
+from fedsim.clients.kernels.stacked_parameters import make_gradients_writable
 from fedsim.core import Layout, rng
 from fedsim.plugins.errors import PluginNonFiniteError
 
@@ -84,6 +85,18 @@ class Step:
         loss, gradient = self._differentiate_batch()
         return loss, self._run_gradient_hooks(methods, gradient, loss)
 
+    def compute_gradient_tensors(self) -> tuple[Tensor, list[Tensor]]:
+        """Like `compute_gradient` with all hooks, but return one gradient for each parameter tensor."""
+        model, runner, hooks = self.get_model(), self.lane.runner, self.lane.gradient_hooks
+        if hooks or runner.work.accumulate > 1 or not self.x.shape[0] or not isinstance(model, ModuleModel):
+            loss, flat = self.compute_gradient(hooks)
+            # A hook may return a tensor that it needs again, and the optimizer overwrites the gradients.
+            return loss, list(split_into_named_tensors(runner.layout, flat.clone() if hooks else flat).values())
+        gradients, (loss, _, reports) = model.differentiate_tensors(self._compute_objective)
+        self._finish_pass(loss, gradients, reports)
+        gradients = [gradient.contiguous() for gradient in gradients]
+        return loss, make_gradients_writable(gradients) if runner.is_custom else gradients
+
     def _compute_replaced_gradient(self, methods: list[HookMethod]) -> tuple[Tensor, Tensor]:
         # Inside vmap, such a hook could only get per-example gradients, which need a single client.
         self._get_single_row()
@@ -128,14 +141,15 @@ class Step:
 
     def _differentiate(self, model: StepModel) -> tuple[Tensor, Tensor]:
         gradient, (loss, adjusted, reports) = model.differentiate(self._compute_objective)
+        self._finish_pass(loss, [gradient], reports)
+        # Inside vmap, NaN in the adjusted loss must reach the caller, which then loops to find the hook at fault.
+        return loss + 0.0 * adjusted if self.is_vmapped else loss, gradient
+
+    def _finish_pass(self, loss: Tensor, gradients: list[Tensor], reports: Reports) -> None:
         for name, value in reports.items():
             add_report(self.reports, name, value)
-        if self.is_vmapped:
-            # NaN in the adjusted loss must reach the caller, which then loops to find the hook at fault.
-            return loss + 0.0 * adjusted, gradient
-        if self._checks_values and self.lane.loss_hooks and not is_finite(gradient) and is_finite(loss):
+        if self._checks_values and self.lane.loss_hooks and not all(map(is_finite, gradients)) and is_finite(loss):
             raise self.lane.loss_hooks[-1].reject("returned a loss whose gradient is not finite", PluginNonFiniteError)
-        return loss, gradient
 
     def _compute_objective(self, model: StepModel) -> tuple[Tensor, tuple[Tensor, Tensor, Reports]]:
         prediction = model.predict(self.x)
@@ -180,7 +194,8 @@ class Step:
     def _complete(self, params: Any) -> Tensor:
         """Return flat parameters of the whole model, given these or the shared ones."""
         layout, shared = self.lane.runner.layout, self.lane.shared_indices
-        flat = torch.as_tensor(params, device=self.x.device)
+        device = self.x.device
+        flat = params if type(params) is Tensor and params.device == device else torch.as_tensor(params, device=device)
         if shared is not None and flat.shape == shared.shape:
             return self.start.index_copy(0, shared, flat.to(self.start.dtype))
         if flat.shape != (layout.size,):

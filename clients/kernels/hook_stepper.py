@@ -57,7 +57,9 @@ class HookedStepper:
         self._general_step = add_callback(self._step_with_autograd)
         self._number = 0
         self._sizes = batches.batch_sizes.select_clients(order).tolist()
-        self._model = ModuleModel(runner.module, runner.recorder, is_custom=runner.is_custom)
+        self._model = ModuleModel(
+            runner.module, runner.recorder, is_custom=runner.is_custom, may_move_weights=runner.can_vmap
+        )
         # On a CPU, vmap turns convolutions into grouped ones, which are slower than a loop.
         is_small = runner.layout.size <= MAX_CPU_VMAP_PARAMETERS and not has_convolutions(runner.module)
         self._may_vmap = runner.device.type != "cpu" or is_small
@@ -67,6 +69,14 @@ class HookedStepper:
         self, stacked: StackedClientParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings
     ) -> Tensor:
         """Take the next step, and return each client's loss."""
+        try:
+            return self._step(stacked, batch, update)
+        finally:
+            self._model.unload()
+
+    def _step(
+        self, stacked: StackedClientParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings
+    ) -> Tensor:
         number = self._number = self._number + 1
         sizes = [row[number - 1] for row in self._sizes[: len(batch.x)]]
         with torch.inference_mode(mode=False):
@@ -92,7 +102,11 @@ class HookedStepper:
         self, stacked: StackedClientParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings
     ) -> Tensor:
         layout, count = self._hooks.runner.layout, len(self._steps)
-        if not self._may_vmap and update.is_plain_sgd and not stacked.shift:
+        if (
+            not self._may_vmap
+            and update.is_heavy_ball
+            and ((update.is_plain_sgd and not stacked.shift) or not self._hooks.runner.unused)
+        ):
             return self._step_in_turn(stacked, update)
         by_size = defaultdict(list)
         for k, step in enumerate(self._steps):
@@ -109,13 +123,14 @@ class HookedStepper:
         return losses
 
     def _step_in_turn(self, stacked: StackedClientParameters, update: OptimizerStepSettings) -> Tensor:
-        """Update each client while its gradient is in the cache. Plain SGD has no state to keep together."""
+        """Update each client while its gradient is in the cache. SGD rounds the same way for one client as for all."""
         losses = []
         for k, step in enumerate(self._steps):
             with torch.inference_mode(mode=False):
-                loss, gradient = self._hooks.compute_gradient(step.copy_with(get_model=self._make_loader(stacked, k)))
-            own = StackedClientParameters(tuple(weight[k] for weight in stacked.weights), (), ())
-            own.apply_gradients(update, list(split_into_named_tensors(self._hooks.runner.layout, gradient).values()))
+                loss, gradients = self._hooks.compute_gradient_tensors(
+                    step.copy_with(get_model=self._make_loader(stacked, k))
+                )
+            stacked.select_client(k).apply_gradients(update, gradients)
             losses.append(loss)
         return torch.stack(losses)
 
@@ -134,8 +149,7 @@ class HookedStepper:
         def load() -> StepModel:
             nonlocal is_loaded
             if not is_loaded:
-                for weight, rows in zip(self._model.weights, stacked.weights, strict=True):
-                    weight.data.copy_(rows[k])
+                self._model.load([rows[k] for rows in stacked.weights])
                 is_loaded = True
             return self._model
 

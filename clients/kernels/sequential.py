@@ -262,14 +262,12 @@ class SequentialKernel:
 
     def _lend_model(self, hooks: LaneHooks) -> ModuleModel:
         options = self._work.precision, self._is_custom, self._running_stats_layers, self._uses_backward
-        model = ModuleModel(self._module, hooks.runner.recorder, *options)
+        model = ModuleModel(self._module, hooks.runner.recorder, *options, may_move_weights=hooks.runner.can_vmap)
         model.remember_buffers()
         return model
 
     def _compute_hooked_gradients(self, hooks: LaneHooks, step: Step, model: ModuleModel) -> LossAndGradients:
-        loss, flat = hooks.compute_gradient(step)
-        # A hook may return a tensor that it needs again, and the optimizer overwrites the gradients.
-        gradients = self._split_into_parameter_tensors(flat.clone() if hooks.gradient_hooks else flat)
+        loss, gradients = hooks.compute_gradient_tensors(step)
         unused = find_unused_tensors(gradients, model.unused)
         return loss.float(), [None if k in unused else gradient for k, gradient in enumerate(gradients)]
 

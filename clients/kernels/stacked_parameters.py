@@ -63,6 +63,15 @@ class StackedClientParameters:
             tuple(fixed[:count] for fixed in self.fixed),
         )
 
+    def select_client(self, row: int) -> StackedClientParameters:
+        """Return views of what SGD needs of one client, without the client axis."""
+        return StackedClientParameters(
+            tuple(weight[row] for weight in self.weights),
+            tuple(start[row if start.shape[0] > 1 else 0] for start in self.starts),
+            tuple(tuple(slot[row] for slot in slots) for slots in self.slots),
+            shift=tuple(shift[row] for shift in self.shift),
+        )
+
     @cached_property
     def first_client_state(self) -> tuple[list[Tensor], list[Tensor], list[Tensor]]:
         """The first client's slots, starting parameters and shift, without the client axis."""
