@@ -16,11 +16,13 @@ from fedsim.clients.batches import Batches, count_processed_examples
 from fedsim.clients.feature_cache import Entry, FeatureCache, compute_features, find_cacheable_backbone
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.data_loading import copy_to_tensor
+from fedsim.clients.kernels.hook_runner import LaneHooks
 from fedsim.clients.kernels.kernel_selection import KernelChoice
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
 from fedsim.core import ClientData, LocalTrainingConfig
-from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
+from fedsim.core.client_hooks import NO_ADJUSTMENTS, StepHook, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.data.fixed_examples import read_fixed_examples
@@ -128,8 +130,15 @@ class CachedFeaturesKernel(SequentialKernel):
         return train(params, clients, round, optimizer_state, adjustments)
 
     def _train_client(
-        self, stacked: StackedClientParameters, clients: Ids, batches: Batches, row: int, *others: Any
+        self,
+        stacked: StackedClientParameters,
+        clients: Ids,
+        batches: Batches,
+        row: int,
+        update: OptimizerStepSettings,
+        on_step: StepHook | None,
+        hooks: LaneHooks | None,
     ) -> Tensor:
         has_features = self._features.has_features(int(clients[row]))
         train = super()._train_client if has_features else self._whole._train_client
-        return train(stacked, clients, batches, row, *others)
+        return train(stacked, clients, batches, row, update, on_step, hooks)

@@ -211,7 +211,8 @@ def _trace_training_step(module: nn.Module, forward: Forward, x: Tensor) -> tupl
     with trial_run(module, x.device):
         output = forward(x.clone())
         # torch.fx traces through an `autograd.Function`, and so loses its backward pass.
-        pending, seen = [output.grad_fn], set()
+        pending: list[Any] = [output.grad_fn]
+        seen: set[Any] = set()
         while pending:
             if (function := pending.pop()) is not None and function not in seen:
                 seen.add(function)
