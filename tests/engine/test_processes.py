@@ -119,8 +119,8 @@ def test_clients_that_train_one_by_one_are_predicted_to_take_longer() -> None:
 @pytest.mark.parametrize(("hosts", "lane", "expected"), [(None, 1, 6), (None, "auto", 2), ("auto", "auto", 12)])
 def test_hosts_are_not_limited_by_nodes(hosts, lane, expected, monkeypatch):
     monkeypatch.setattr("fedsim.engine.run.auto_engine.count_usable_cores", lambda: 64)
+    monkeypatch.setattr("fedsim.engine.run.auto_engine.estimate_training_seconds", lambda _: 1e6)
     changes = {
-        "rounds": 10**6,
         "data.clients": 12,
         "participation": {"kind": "uniform", "size": 6},
         "client.lane": lane,
