@@ -237,9 +237,12 @@ class WinogradConvolution:
     """A 3x3 convolution computed with Winograd's algorithm, which is faster for layers with many channels."""
 
     weight: int
+    skips_small_batches: bool = False
 
     def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Convolve images with Winograd's algorithm. Return the output and a function that runs the backward pass."""
+        if self.skips_small_batches and winograd.is_small_batch(x):
+            return self._convolve_directly(x.contiguous(), state)
         x, weight = to_channels_last(x), state.weights[self.weight]
 
         def backward(error: Tensor) -> Tensor:
@@ -247,6 +250,15 @@ class WinogradConvolution:
             return input_gradient
 
         return winograd.convolve(x, weight), backward
+
+    def _convolve_directly(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
+        layer, weight = Convolution(self.weight, (1, 1), (1, 1), (1, 1), 1), state.weights[self.weight]
+
+        def backward(error: Tensor) -> Tensor:
+            input_gradient, state.gradients[self.weight] = layer.compute_gradients(error, x, weight, (True, True))
+            return input_gradient
+
+        return layer.convolve(x, weight), backward
 
 
 @dataclass(frozen=True)

@@ -96,9 +96,8 @@ def reorder_layers_for_speed(
                 layers[depth:] = [StripConvolution(layer), *rest[1:]]
                 continue
             layer = replace(layer, pads_sides=not earlier and layer.padding[1] >= 2 and weight.shape[1] >= 16)
-            forward_only = evaluation and not earlier
             layers[depth:] = _choose_fastest_convolution(
-                layer, rest, images[layer.weight], weight, forward_only=forward_only
+                layer, rest, images[layer.weight], weight, earlier=earlier, evaluation=evaluation
             )
     return tuple(layers), first
 
@@ -131,19 +130,20 @@ def _are_strips_faster(layer: Convolution, rest: list[Layer], weight: Tensor, *,
 
 
 def _choose_fastest_convolution(
-    layer: Convolution, rest: list[Layer], image: tuple[int, ...], weight: Tensor, *, forward_only: bool
+    layer: Convolution, rest: list[Layer], image: tuple[int, ...], weight: Tensor, *, earlier: bool, evaluation: bool
 ) -> list[Layer]:
     """Return the fastest form of a convolution, followed by the layers `rest`. It may absorb their pooling."""
     if winograd.is_winograd_faster(
         weight.shape, layer.stride, layer.padding, layer.dilation, 1
     ) and winograd.has_even_height_and_width(image):
-        return [WinogradConvolution(layer.weight), *rest]
+        return [WinogradConvolution(layer.weight, skips_small_batches=not earlier), *rest]
     between = next((depth for depth, other in enumerate(rest) if not _is_elementwise_layer(other)), None)
     if between is None or not isinstance(pool := rest[between], Pool2x2):
         return [layer, *rest]
     filters, channels, height, width = weight.shape
     # The window form has 1.4 times the operations for 5x5 filters, and 1.8 times for 3x3. It wins where PyTorch's own
     # passes are weak: with few channels, and most of all for the input gradient, which the first layer does not need.
+    forward_only = evaluation and not earlier
     if min(height, width) >= 5 and channels * filters <= (12 if layer.is_first or forward_only else 200):
         windows = WindowConvolution(layer, image, weight.shape)
         return [windows, *rest[:between], PoolingAfterWindowConvolution(pool.mean), *rest[between + 1 :]]

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -173,11 +173,13 @@ class ConvolutionSpeedups:
     """The speedups for a convolutional network on a CPU: the channels-last format and Winograd's algorithm.
 
     With `adapts_calls`, the module accepts channels-last images only through `ChannelsLastAdapter`.
+    `skips_small_batches` is the option of `WinogradMode`.
     """
 
     channels_last: bool
     winograd: bool
     adapts_calls: bool = False
+    skips_small_batches: bool = field(default=False, compare=False)
 
     def describe(self) -> str:
         """Return a log text that names the enabled convolution speedups, such as channels-last, if there are any."""
@@ -193,7 +195,7 @@ class ConvolutionSpeedups:
 
     def winograd_context(self) -> AbstractContextManager[object]:
         """Return a context manager in which wide convolutions use Winograd's algorithm, if that speedup is enabled."""
-        return winograd.WinogradMode() if self.winograd else nullcontext()
+        return winograd.WinogradMode(skips_small_batches=self.skips_small_batches) if self.winograd else nullcontext()
 
 
 class OptimizedConvSequentialKernel(SequentialKernel):
@@ -222,7 +224,7 @@ def find_convolution_speedups(
     plain = ConvolutionSpeedups(channels_last=False, winograd=winograd.has_winograd_layer(module))
     if gains and not may_module_crash_in_channels_last(module):
         for adapts_calls in (False,) if earlier else (False, True):
-            tuning = replace(plain, channels_last=True, adapts_calls=adapts_calls)
+            tuning = replace(plain, channels_last=True, adapts_calls=adapts_calls, skips_small_batches=not earlier)
             if _accepts_channels_last(module, input_shape, tuning):
                 return tuning
     return plain

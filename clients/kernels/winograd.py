@@ -52,6 +52,14 @@ def has_even_height_and_width(shape: Sequence[int]) -> bool:
     return shape[-2] % 2 == shape[-1] % 2 == 0
 
 
+def is_small_batch(x: Tensor) -> bool:
+    """Return whether transforming or reordering the filters would cost more than it saves on the images `x`.
+
+    PyTorch's convolution of contiguous images is then the fastest.
+    """
+    return len(x) < 8 or x[:, 0].numel() < 64
+
+
 def convolve(x: Tensor, weight: Tensor) -> Tensor:
     """Compute `conv2d(x, weight, padding=1)` with Winograd's algorithm, for 3x3 filters and images with even sides.
 
@@ -127,7 +135,14 @@ class _WinogradFunction(torch.autograd.Function):
 
 
 class WinogradMode(TorchFunctionMode):
-    """A context manager in which 3x3 convolutions with many channels are computed with Winograd's faster algorithm."""
+    """A context manager in which 3x3 convolutions with many channels are computed with Winograd's faster algorithm.
+
+    With `skips_small_batches`, those use PyTorch's convolution, and return channels-last images.
+    """
+
+    def __init__(self, *, skips_small_batches: bool = False) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._skips_small_batches = skips_small_batches
 
     def __torch_function__(
         self,
@@ -142,6 +157,8 @@ class WinogradMode(TorchFunctionMode):
             # A frozen layer needs no weight gradient, which `compute_gradients` always computes.
             trains = weight.requires_grad or not (x.requires_grad and torch.is_grad_enabled())
             usual = x.ndim == 4 and len(x) and x.dtype == torch.float32 and not torch.is_autocast_enabled("cpu")
+            if usual and self._skips_small_batches and is_small_batch(x):
+                return func(x.contiguous(), *args[1:]).contiguous(memory_format=torch.channels_last)
             if trains and usual and has_even_height_and_width(x.shape):
                 y = _WinogradFunction.apply(x, weight)  # type: ignore[no-untyped-call]
                 return y if bias is None else y.add_(bias.view(-1, 1, 1))

@@ -15,6 +15,7 @@ from torch.nn import functional
 from fedsim.api import read
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.kernels import convolution, sequential, winograd
+from fedsim.clients.kernels.conv_layers import ForwardBackwardState, WinogradConvolution, to_channels_last
 from fedsim.clients.kernels.convnet_tracing import trace_module_into_layer_sequence
 from fedsim.clients.training import Trainer
 from fedsim.core import Examples, LocalTrainingConfig
@@ -238,6 +239,25 @@ def test_winograd_equals_the_direct_convolution(order, monkeypatch):
     y, backward = torch.func.vjp(lambda x, weight: functional.conv2d(x, weight, padding=1), x, weight)
     torch.testing.assert_close(winograd.convolve(x, weight), y, check_stride=True)
     torch.testing.assert_close(winograd.compute_gradients(error, x, weight), backward(error))
+
+
+@pytest.mark.parametrize("examples", [7, 16])
+def test_wide_layers_agree_with_autograd_on_small_and_large_batches(examples, monkeypatch):
+    calls, convolve = [], winograd.convolve
+    monkeypatch.setattr(winograd, "convolve", lambda *arguments: calls.append(1) or convolve(*arguments))
+    stream = torch.Generator().manual_seed(0)
+    shapes = (examples, 256, 2, 2), (256, 256, 3, 3), (examples, 256, 2, 2)
+    x, weight, error = (torch.randn(shape, generator=stream).requires_grad_() for shape in shapes)
+    y = functional.conv2d(x, weight, padding=1)
+    expected = y, *torch.autograd.grad(y, (x, weight), error)
+    with winograd.WinogradMode(skips_small_batches=True):
+        y = torch.conv2d(to_channels_last(x), weight, None, (1, 1), (1, 1), (1, 1), 1)
+    torch.testing.assert_close((y, *torch.autograd.grad(y, (x, weight), error)), expected, rtol=0, atol=3e-4)
+    with torch.no_grad():
+        state = ForwardBackwardState([weight])
+        y, backward = WinogradConvolution(0, skips_small_batches=True)(x, state)
+        torch.testing.assert_close((y, backward(error), state.gradients[0]), expected, rtol=0, atol=3e-4)
+    assert len(calls) == (2 if examples == 16 else 0)
 
 
 def test_tracing_lets_other_threads_call_their_modules():
