@@ -310,6 +310,8 @@ class Trainer:
             if self.features is None:
                 return whole
             return CachedFeaturesKernel(self.features, whole, self._loss, *common, **options)
+        if choice.kernel == "dense" and module_check is not None and module_check.dense_stepper is not None:
+            return LaneKernel(module_check.dense_stepper, *common, runner)
         if choice.kernel == "stack":
             loss = None if module_check is None else module_check.stack_loss
             return LaneKernel(MlpTrainingStepper(self.layout, loss or self._loss), *common, runner)

@@ -10,12 +10,14 @@ training the clients one at a time only under these conditions:
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor, nn
 
 from fedsim.clients.gpu import warn_if_bfloat16_is_emulated
+from fedsim.clients.kernels.dense_layers import DenseStepper
+from fedsim.clients.kernels.dense_tracing import trace_dense_network
 from fedsim.clients.kernels.vmap import VmapTrainingStepper
 from fedsim.clients.reproducible_numerics import without_tf32
 from fedsim.core import ScenarioError
@@ -59,6 +61,7 @@ class CustomModelCheckResult:
     unused_parameters : the indices of the trainable parameters that get no gradient. Only the `vmap` kernel needs them.
     stack_loss : the loss that the `stack` kernel applies to the last linear layer, if it is not the task's own.
     is_stateful : whether only changing buffers or random draws rule out the batched kernels.
+    dense_stepper : the hand-written step that can replace `vmap` on a CPU, if there is one.
     """
 
     kernel: str
@@ -67,6 +70,7 @@ class CustomModelCheckResult:
     unused_parameters: frozenset[int] = frozenset()
     stack_loss: Loss | None = None
     is_stateful: bool = False
+    dense_stepper: DenseStepper | None = None
 
 
 def check_custom_model(
@@ -135,7 +139,10 @@ def check_custom_model(
             is_mlp = is_plain_mlp(module, x, log_softmax=log_softmax)
             if is_mlp and is_cross_entropy(loss, module(x), y, of_log_softmax=log_softmax):
                 return CustomModelCheckResult("stack", stack_loss=CrossEntropy())
-        return _check_vmap_gradients(module, x, y, loss)
+        result = _check_vmap_gradients(module, x, y, loss)
+        if result.kernel != "vmap" or result.unused_parameters or earlier_kernels or x.is_cuda:
+            return result
+        return replace(result, dense_stepper=trace_dense_network(module, loss, x, y))
 
 
 def summarize_error(error: Exception) -> str:

@@ -94,7 +94,7 @@ def choose_kernel(
     """
     # Quadratic problems always use the `quadratic` kernel. `lane: 1`, bfloat16, gradient accumulation and gradient
     # checkpointing select `sequential`. Linear layers with ReLU use `stack` if the loss has a hand-written derivative.
-    # Other models use `vmap`, unless a plain loop is faster. A custom model uses the kernel in `module_check`.
+    # Other models use `vmap`, unless `dense` or a plain loop is faster. `module_check` says what suits a custom model.
     # Convolutional models on a CPU train one client at a time, unless `choose_convolution_kernel` changes that.
     device_type = torch.device(device).type
     budget = work.lane_bytes or LANE_BYTES[device_type]
@@ -125,6 +125,8 @@ def choose_kernel(
     )
     if name != "vmap" or work.earlier_kernels:
         return choice
+    if module_check is not None and module_check.dense_stepper is not None:
+        return replace(choice, kernel="dense")
     return _limit_vmap(choice, module, device_type, client_bytes)
 
 

@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pytest
@@ -52,14 +53,15 @@ def assert_equals_plain_loop(model, loss=None):
 @pytest.mark.parametrize(
     ("model", "options", "kernel"),
     [
-        (mlp(activation=nn.Tanh), {}, "vmap"),
-        (mlp(activation=nn.Tanh), {"lane_bytes": 1}, "sequential"),
-        (mlp(activation=nn.Tanh, hidden=12_000), {}, "sequential"),
+        (mlp(activation=nn.Softsign), {}, "vmap"),
+        (mlp(activation=nn.Softsign), {"lane_bytes": 1}, "sequential"),
+        (mlp(activation=nn.Softsign, hidden=12_000), {}, "sequential"),
         (Written(make=Recurrent), {}, "sequential"),
         (Written(make=Recurrent), {"lane": 3}, "vmap"),
         (mlp(nn.LogSoftmax(1)), {}, "stack"),
+        (mlp(activation=nn.Tanh), {}, "dense"),
     ],
-    ids=["small", "lane of one", "large", "lstm", "explicit lane", "log_softmax"],
+    ids=["small", "lane of one", "large", "lstm", "explicit lane", "log_softmax", "tanh"],
 )
 @pytest.mark.filterwarnings("ignore:There is a performance drop")
 def test_the_choice_today_and_under_the_earlier_rules(model, options, kernel):
@@ -69,7 +71,7 @@ def test_the_choice_today_and_under_the_earlier_rules(model, options, kernel):
 
 
 def test_vmap_runs_only_in_steps_with_enough_clients():
-    model = mlp(activation=nn.Tanh)
+    model = mlp(activation=nn.Softsign)
     trainer, counts = build(model), []
     stepper = trainer.kernel.stepper
     compute = stepper.compute_gradients
@@ -97,6 +99,42 @@ def test_vmap_runs_only_in_steps_with_enough_clients():
 def test_an_mlp_uses_stack_only_if_its_loss_is_the_cross_entropy_of_its_logits(last, loss, kernel):
     assert build(mlp(*last), loss).kernel_choice.kernel == kernel
     assert_equals_plain_loop(mlp(*last), loss)
+
+
+class WithFunctions(nn.Module):
+    def __init__(self, features, classes, variant=None):
+        super().__init__()
+        self.out, self.one, self.two = nn.Linear(6, classes), nn.Linear(features, 6), nn.Linear(6, 6, bias=False)
+        self.variant = variant
+
+    def forward(self, x):
+        h = functional.leaky_relu(self.one(x.view(x.size(0), -1)), 0.2)
+        if self.variant == "in place":
+            h.clamp_(max=50)
+        y = functional.gelu(self.two(h)).tanh()
+        return functional.log_softmax(self.out(y + h if self.variant == "skip" else y), dim=1)
+
+
+def with_all_layers(features, classes):
+    activations = nn.GELU("tanh"), nn.SiLU(), nn.ELU(0.5), nn.Sigmoid(), nn.ReLU(inplace=True)
+    hidden = [layer for activation in activations for layer in (nn.Linear(6, 6), activation)]
+    return nn.Sequential(nn.LayerNorm(features), *hidden[:3], nn.LayerNorm(6, 0.1), *hidden[3:], nn.Linear(6, classes))
+
+
+@pytest.mark.parametrize(
+    ("make", "kernel"),
+    [
+        (with_all_layers, "dense"),
+        (WithFunctions, "dense"),
+        (partial(WithFunctions, variant="skip"), "vmap"),
+        (partial(WithFunctions, variant="in place"), "vmap"),
+    ],
+    ids=["modules", "functions", "skip", "in place"],
+)
+@pytest.mark.filterwarnings("ignore:There is a performance drop")
+def test_the_dense_kernel_takes_only_sequences_of_its_layers(make, kernel):
+    assert build(Written(make=make)).kernel_choice.kernel == kernel
+    assert_equals_plain_loop(Written(make=make))
 
 
 class LogSoftmaxMlp(nn.Module):

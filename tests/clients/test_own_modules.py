@@ -116,7 +116,7 @@ def pruned(features: int, classes: int) -> nn.Module:
         (Written(make=pruned), "sequential", "different gradients for one.weight"),
         (Written(make=ByHand), "stack", "client.lane_bytes"),
         (Layers(), "stack", "client.lane_bytes"),
-        (Layers(which="tanh"), "vmap", "client.lane_bytes"),
+        (Layers(which="tanh"), "dense", "client.lane_bytes"),
         (Written(make=Relu6), "vmap", "client.lane_bytes"),
         (Written(make=Shared), "vmap", "client.lane_bytes"),
         (LowRank(), "vmap", "client.lane_bytes"),

@@ -128,7 +128,7 @@ def _depends_on_population(case, name):
 
 def check_batching_only_rounds(case, whole, generator):
     kernel = whole.summary["engine"]["training"]
-    if case.has("sensitive") or not any(word in kernel for word in ("stack", "vmap", "convolution")):
+    if case.has("sensitive") or not any(word in kernel for word in ("stack", "dense", "vmap", "convolution")):
         return
     short = change(case.scenario, {"rounds": 2 if case.has("buffered") else 1})
     batched = run(short, "batched")

@@ -164,7 +164,9 @@ def test_a_frozen_backbone_limits_batches_and_lanes_except_in_a_run_of_an_old_re
     new = build_experiment(scenario)
     with loading_saved_scenario(old_release=True):
         old = build_experiment(scenario)
-    assert (new.evaluator.batch_size, new.trainer.kernel_choice.lane_size) == (42, 5)
+    assert (new.evaluator.batch_size, new.trainer.kernel_choice.lane_size) == (42, 1)
+    with_vmap = build_experiment(replace(scenario, client=replace(scenario.client, earlier_kernels=True)))
+    assert with_vmap.trainer.kernel_choice.lane_size == 5
     assert (old.evaluator.batch_size, old.trainer.kernel_choice.lane_size) == (512, 4096)
     for experiment in (new, old):
         host = Host(experiment.build_host_plan(), experiment.data, [0])
