@@ -10,6 +10,7 @@ training the clients one at a time only under these conditions:
 
 from __future__ import annotations
 
+import warnings
 from dataclasses import dataclass, replace
 
 import torch
@@ -139,7 +140,10 @@ def check_custom_model(
             is_mlp = is_plain_mlp(module, x, log_softmax=log_softmax)
             if is_mlp and is_cross_entropy(loss, module(x), y, of_log_softmax=log_softmax):
                 return CustomModelCheckResult("stack", stack_loss=CrossEntropy())
-        result = _check_vmap_gradients(module, x, y, loss)
+        with warnings.catch_warnings():
+            # PyTorch warns that vmap is slow for an LSTM, which is why `lane: auto` does not use it.
+            warnings.filterwarnings("ignore", "There is a performance drop.*mkldnn_rnn_layer")
+            result = _check_vmap_gradients(module, x, y, loss)
         if result.kernel != "vmap" or result.unused_parameters or earlier_kernels or x.is_cuda:
             return result
         return replace(result, dense_stepper=trace_dense_network(module, loss, x, y))
