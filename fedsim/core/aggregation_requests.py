@@ -48,6 +48,8 @@ Shapes = Mapping[str, tuple[int, ...]]
 Total = Any
 """What a node has accumulated for a request so far: a sum or a list of rows. None means nothing yet."""
 
+_COLUMNS_IN_CACHE = 1 << 15
+
 _Ids = npt.NDArray[np.int64]
 _Rows = npt.NDArray[Any]
 
@@ -644,12 +646,26 @@ def add_weighted_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -
     >>> add_weighted_rows(None, np.array([1.0, 10.0]), np.array([[1, 2], [3, 4]], np.float32))
     array([31., 42.])
     """
+    if isinstance(rows, np.ndarray) and rows.shape[1] > 4 * _COLUMNS_IN_CACHE:
+        return _add_long_rows(np.zeros(rows.shape[1]) if total is None else total, coefficients, rows)
     # The sum is computed in float64 on the device of `rows`. Most sums need only one call, so accepting None as the
     # total saves allocating a zero vector.
     term: Vector = np.einsum("i,ij->j", coefficients, rows)  # The last bits of `@` depend on the number of threads.
     if total is None:
         return term  # einsum starts from 0 itself, so 0 + term would be bitwise identical.
     total += term
+    return total
+
+
+def _add_long_rows(total: Vector, coefficients: Vector, rows: _Rows) -> Vector:
+    """Give the same bits as one `einsum`, but keep the float64 terms in the cache."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        for first in range(0, len(total), _COLUMNS_IN_CACHE):
+            columns = slice(first, first + _COLUMNS_IN_CACHE)
+            if len(rows) == 1:
+                total[columns] += np.multiply(rows[0, columns], coefficients[0], dtype=np.float64)
+            else:
+                total[columns] += np.einsum("i,ij->j", coefficients, rows[:, columns])
     return total
 
 

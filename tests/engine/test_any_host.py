@@ -11,7 +11,7 @@ import fedsim
 from fedsim.backends.processes.hosts import WorkerProcessPool
 from fedsim.backends.ray import hosts as ray_hosts
 from fedsim.core import Reply
-from fedsim.core.aggregation_requests import LinearSum, combine_node_replies
+from fedsim.core.aggregation_requests import LinearSum, add_weighted_rows, combine_node_replies
 from fedsim.core.reply_sums import add_sums_on_arrival
 from tests.engine.matrix import full_except
 from tests.engine.scattering import scattering_clients
@@ -172,6 +172,16 @@ def test_sums_are_freed_as_they_arrive_and_keep_their_bits():
     replies, asked = add_sums_on_arrival(map(make_reply, range(6)), ["update"]), {"update": LinearSum(np.ones(6))}
     expected = combine_node_replies([{"update": total} for total in sums], asked, 50)["update"]
     assert combine_node_replies([reply.sums for reply in replies], asked, 50)["update"].tobytes() == expected.tobytes()
+
+
+@pytest.mark.parametrize("count", [1, 2, 7])
+def test_long_rows_are_added_with_the_bits_of_one_einsum(count):
+    generator = np.random.default_rng(count)
+    rows, weights = generator.normal(size=(count, 200_003)).astype(np.float32), generator.normal(size=count)
+    rows[:, :10] = 0.0
+    term = np.einsum("i,ij->j", weights, rows)
+    assert add_weighted_rows(None, weights, rows).tobytes() == term.tobytes()
+    assert add_weighted_rows(term / 3, weights, rows).tobytes() == (term / 3 + term).tobytes()
 
 
 def test_turning_off_update_variance_halves_the_sums_and_keeps_the_model():
