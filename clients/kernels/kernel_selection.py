@@ -52,7 +52,6 @@ class KernelChoice:
     tuning : the speedups that the `tuned_sequential` kernel applies.
     min_batched_clients : `vmap` leaves fewer clients than this to a plain loop.
     layers : the batch normalization and dropout of a model that trains in lanes on a GPU.
-    rounding_growth : how many times as far as usual rounding alone can move the kernel's update from a plain loop's.
     """
 
     kernel: str
@@ -63,7 +62,6 @@ class KernelChoice:
     tuning: ConvolutionSpeedups | None = None
     min_batched_clients: int = 1
     layers: LaneLayers | None = None
-    rounding_growth: float = 1.0
 
     @property
     def updates_buffers(self) -> bool:
@@ -198,19 +196,12 @@ def choose_convolution_kernel(
         return KernelChoice("convolution", lane, reason, chain=chain)
     if choice.kernel != "sequential":
         return choice
-    growth = 1.0 if work.earlier_kernels else _estimate_rounding_growth(module)
     if chain is not None:
-        return KernelChoice("convolution", 1, reason, chain=chain, rounding_growth=growth)
+        return KernelChoice("convolution", 1, reason, chain=chain)
     tuning = find_convolution_speedups(module, input_shape, earlier=work.earlier_kernels)
     if not tuning.describe():
         return choice
-    return KernelChoice("tuned_sequential", 1, tuning.describe(), tuning=tuning, rounding_growth=growth)
-
-
-def _estimate_rounding_growth(module: nn.Module) -> float:
-    # Rounding flips more ReLUs in each layer. PyTorch's own gradients of MobileNetV2 are 1.5% from those in float64.
-    convolutions = sum(isinstance(part, _ConvNd) for part in module.modules())
-    return min(max(convolutions / 4, 1.0), 10.0)
+    return KernelChoice("tuned_sequential", 1, tuning.describe(), tuning=tuning)
 
 
 def _estimate_peak_gpu_bytes(work: LocalTrainingConfig, size: int, activations: int) -> int:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from functools import partial
 from math import isfinite
 
 import numpy as np
@@ -117,8 +116,7 @@ class KernelCorrectnessCheck:
                 if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
                     raise
                 return f"the {choice.kernel} kernel fails on this model: {summarize_error(error)}"
-            compare = partial(self._find_first_differing_parameter, tolerance=_TOLERANCE * choice.rounding_growth)
-            name = next(filter(None, map(compare, actual, expected)), None)
+            name = next(filter(None, map(self._find_first_differing_parameter, actual, expected)), None)
         return None if name is None else f"the {choice.kernel} kernel and torch.optim update {name} differently"
 
     def _choose_trial_learning_rate(self) -> float | None:
@@ -179,13 +177,13 @@ class KernelCorrectnessCheck:
             result = self.build_kernel(choice, data, work).train(params.numpy(), np.arange(len(counts)), _ROUND)
             return torch.from_numpy(np.asarray(result.deltas))
 
-    def _find_first_differing_parameter(self, actual: Tensor, expected: Tensor, tolerance: float) -> str | None:
+    def _find_first_differing_parameter(self, actual: Tensor, expected: Tensor) -> str | None:
         """Return the name of the first parameter in which two flat updates differ by more than rounding, or None."""
         named = [(name, weight) for name, weight in self.module.named_parameters() if weight.requires_grad]
         sizes, update_norm = [weight.numel() for _, weight in named], _compute_total_tensor_norm([expected])
         parts = zip(named, torch.split(actual, sizes), torch.split(expected, sizes), strict=True)
         for (name, weight), got, wanted in parts:
-            allowed = tolerance * _compute_total_tensor_norm([wanted]) + _ROUNDING * (
+            allowed = _TOLERANCE * _compute_total_tensor_norm([wanted]) + _ROUNDING * (
                 _compute_total_tensor_norm([weight]) + update_norm
             )
             if not _compute_total_tensor_norm([got - wanted]) <= allowed:  # NaN is a difference too.
