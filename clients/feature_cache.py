@@ -63,7 +63,7 @@ class CachedForward:
 
     def __call__(self, x: Tensor) -> Tensor:
         """Return the outputs for a batch, which is recognized by its content."""
-        return self.run(sha256(x.cpu().contiguous().numpy()).digest(), lambda: x)
+        return self.run(sha256(x.cpu().contiguous().numpy().data).digest(), lambda: x)
 
     def run(self, key: Hashable, read: Callable[[], Tensor]) -> Tensor:
         """Return the outputs for the batch that `key` stands for. It is read only if its features are not stored."""

@@ -363,7 +363,7 @@ class WindowConvolution:
         weight, (rows, size) = state.weights[index], self._matrix
         pixels = torch.empty((*lane, 1 + prod(self._image), examples))
         pixels[..., 0, :] = 0.0
-        pixels[..., 1:, :].unflatten(-2, self._image).copy_(x.movedim(-4, -1))
+        torch.unflatten(pixels[..., 1:, :], -2, self._image).copy_(x.movedim(-4, -1))
         patches = pixels.index_select(-2, self._pixels).view(*lane, size, -1)
         matrix = functional.pad(weight.flatten(-4), (0, 1)).index_select(-1, self._sources).view(*lane, rows, size)
 

@@ -90,7 +90,7 @@ class _AbortFxTracingOnRealTensor(TorchFunctionMode):
     """
 
     def __init__(self, buffers: Iterable[Tensor]) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._buffers = {id(buffer) for buffer in buffers}
 
     def __torch_function__(

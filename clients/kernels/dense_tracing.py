@@ -79,7 +79,8 @@ def _translate(module: nn.Module, weights: list[nn.Parameter]) -> tuple[list[Lay
 def _list_chain(graph: fx.Graph) -> list[fx.Node]:
     """Return the operations that lead from the input to the output, each of which takes the one before."""
     *nodes, output = graph.nodes
-    chain, node = [], output.args[0]
+    chain: list[fx.Node] = []
+    node = output.args[0]
     while node.op != "placeholder":
         chain.insert(0, node)
         node = node.args[0]
@@ -91,7 +92,7 @@ def _list_chain(graph: fx.Graph) -> list[fx.Node]:
 
 
 def _translate_activation(kind: Any, node: fx.Node, part: nn.Module | None) -> Activation:
-    options = dict(node.kwargs) if part is None else vars(part)
+    options: dict[str, Any] = dict(node.kwargs) if part is None else vars(part)
     if len(node.args) > 1:
         raise ValueError("an option is positional")
     if kind in _RELU:

@@ -66,7 +66,7 @@ class LaneLayers:
             random_generators.seed_global_generators(key, device)
             for call, full, rows in zip(self.dropouts, ones, parts, strict=True):
                 rows += [call.draw_mask(full[:size]), full[size:]]
-        return [torch.cat(rows).unflatten(0, (len(keys), width)) for rows in parts]
+        return [torch.unflatten(torch.cat(rows), 0, (len(keys), width)) for rows in parts]
 
 
 def list_batch_norm_buffers(module: nn.Module) -> tuple[str, ...]:

@@ -39,7 +39,7 @@ class BatchNorm:
     def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Return the output and its backward function."""
         scale, shift = self._get_parameters(state.weights)
-        order = sorted(range(x.ndim), key=lambda axis: -x.stride(axis))
+        order = sorted(range(x.ndim), key=lambda axis: -x.stride()[axis])
         shape, axis = [x.shape[axis] for axis in order], order.index(1)
         blocks = x.permute(order).reshape(prod(shape[:axis]), shape[axis], -1).contiguous()
         if self.uses_batch:

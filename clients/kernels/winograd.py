@@ -141,7 +141,7 @@ class WinogradMode(TorchFunctionMode):
     """
 
     def __init__(self, *, skips_small_batches: bool = False) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._skips_small_batches = skips_small_batches
 
     def __torch_function__(

@@ -18,7 +18,7 @@ from fedsim.models.modules.trial_run import trial_run
 
 def predicts_as_plain_mlp(module: nn.Module, x: Tensor) -> bool:
     """Return whether a module, in its current mode, ranks the classes as linear layers with ReLU between them do."""
-    with trial_run(module, x.device), torch.enable_grad():  # type: ignore[no-untyped-call]
+    with trial_run(module, x.device), torch.enable_grad():
         # The answer must not depend on the model that was loaded last.
         add_noise_to_weights([weight.detach().zero_() for weight in list_trainable_parameters(module)])
         return is_plain_mlp(module, x) or is_plain_mlp(module, x, log_softmax=True)

@@ -67,7 +67,8 @@ class Worker:
 
     def train_single_client(self, call: Parcel, client: int) -> None:
         """Train one client of a task as a trial, to find out whether it crashes this host."""
-        self.host.train_single_client(*call.read(self.reader), client)
+        node, request = call.read(self.reader)
+        self.host.train_single_client(node, request, client)
 
     def begin_requests(self, calls: Parcel) -> tuple[list[Offer], float]:
         """Begin a shared round, and return the pieces of the nodes' training."""

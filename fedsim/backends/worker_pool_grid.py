@@ -282,9 +282,9 @@ class WorkerPoolGrid(NodeGrid):
                 self.hosts.wait_for_result_copy(reference, host, "finish", self._compute_time_limit(clients))
             except LostError as error:
                 lost[host] = error
-        for host, error in sorted(lost.items()):
-            self._count_loss_and_replace(WorkerRoundJob(host, round, [], []), error)
-        if fatal := [error for host, error in lost.items() if self._keeps_state(host)]:
+        for host in sorted(lost):
+            self._count_loss_and_replace(WorkerRoundJob(host, round, [], []), lost[host])
+        if fatal := [lost[host] for host in lost if self._keeps_state(host)]:
             self._jobs = {}
             raise HostLostError(f"{fatal[0]}, together with its clients' stored updates") from fatal[0]
         self.has_lost_state = False

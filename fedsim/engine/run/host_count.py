@@ -30,7 +30,7 @@ def estimate_participation(experiment: Experiment) -> Vector:
 def count_busy_hosts(experiment: Experiment, lane_size: int) -> int:
     """Return how many hosts a typical round can keep busy. A lane trains on one host."""
     nodes = experiment.num_nodes
-    lanes = estimate_participation(experiment).sum() / lane_size
+    lanes = float(estimate_participation(experiment).sum()) / lane_size
     return max(nodes, ceil(lanes - 1e-9))
 
 

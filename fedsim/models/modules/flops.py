@@ -61,7 +61,7 @@ def count_flops(forward: Callable[[Tensor], object], x: Tensor) -> Flops:
     return Flops(counter.forward / len(x), counter.backward / len(x))
 
 
-class _FlopCounter(TorchDispatchMode):
+class _FlopCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
     forward = backward = 0.0
 
     @classmethod

@@ -79,7 +79,7 @@ def find_frozen_backbone(module: nn.Module, x: Tensor) -> FrozenBackbone | None:
         return None
     for propose in _cut_before_head_layer, _cut_traced_graph:
         try:
-            with warnings.catch_warnings(), torch.enable_grad():  # type: ignore[no-untyped-call]
+            with warnings.catch_warnings(), torch.enable_grad():
                 warnings.simplefilter("ignore")
                 with trial_run(module, x.device):
                     split = propose(module, x)
@@ -217,7 +217,7 @@ def _trace_training_step(module: nn.Module, forward: Forward, x: Tensor) -> tupl
             if (function := pending.pop()) is not None and function not in seen:
                 seen.add(function)
                 pending += [following for following, _ in function.next_functions]
-        custom = {function.name() for function in seen if isinstance(function, torch.autograd.function.FunctionCtx)}
+        custom = {node.name() for node in seen if issubclass(type(node), torch.autograd.function.FunctionCtx)}
         weights = list_trainable_parameters(module)
         direction = torch.rand(output.shape).to(output)
         gradients = torch.autograd.grad(output, weights, direction, allow_unused=True, materialize_grads=True)
