@@ -92,6 +92,11 @@ class MixesExamples(Plain):
         return super().forward(x - x.mean(0))
 
 
+class ScalesByBatch(Plain):
+    def forward(self, x):
+        return super().forward(x / x.max())
+
+
 class Prompted(Plain):
     def __init__(self):
         super().__init__()
@@ -181,6 +186,10 @@ def test_training_on_features_equals_the_plain_loop(scenario, model):
 @pytest.mark.parametrize("model", [TrainsNorm, Drops, MixesExamples, Prompted, OwnBackward, ReadsWeights])
 def test_a_model_that_needs_its_inputs_is_not_split(model):
     assert find_frozen_backbone(model(), TRIAL) is None
+
+
+def test_examples_that_look_alike_do_not_hide_a_function_of_the_batch():
+    assert find_frozen_backbone(ScalesByBatch(), TRIAL / TRIAL.amax((1, 2, 3), keepdim=True)) is None
 
 
 @pytest.mark.parametrize(

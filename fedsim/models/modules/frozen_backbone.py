@@ -185,11 +185,14 @@ def _try_split(module: nn.Module, x: Tensor, split: _Split) -> FrozenBackbone | 
         with torch.no_grad():
             features = backbone(x.clone())
             in_parts = torch.cat([backbone(part.clone()).flatten() for part in (x[:1], x[1:])])
+            # A function of the whole batch, such as `x / x.max()`, can be the same in both parts by chance.
+            among_others = [backbone(torch.cat([x[:1], others]))[:1] for others in _make_extreme_examples(x[1:])]
         if (
             random_generators.has_used_randomness_since_seeding(TRIAL_SEED, x.device)
             or not all(are_tensors_equal(*pair) for pair in initial)
             or not _are_features(features, x)
             or not _are_close(features.flatten(), in_parts, tolerance)
+            or not all(_are_close(features[:1], first, tolerance) for first in among_others)
         ):
             return None
         head_flops = count_flops(head, features.clone())
@@ -204,6 +207,14 @@ def _try_split(module: nn.Module, x: Tensor, split: _Split) -> FrozenBackbone | 
             return None
     shape, saved_flops = tuple(features.shape[1:]), flops.forward - head_flops.forward
     return FrozenBackbone(backbone, Part(module, head), shape, saved_flops, head_flops, initial, modes)
+
+
+def _make_extreme_examples(x: Tensor) -> list[Tensor]:
+    """Return examples far above and far below the range of `x`. There are none for token ids."""
+    if not x.is_floating_point():
+        return []
+    distance = 10 * (1 + x.abs().max())
+    return [3 * x + distance, 3 * x - distance]
 
 
 def _trace_training_step(module: nn.Module, forward: Forward, x: Tensor) -> tuple[set[str], list[Tensor]]:
