@@ -10,7 +10,12 @@ import signal
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib import import_module
+from time import monotonic
 from types import FrameType
+
+MAX_IMPORT_S = 5.0
+"""How long a timeout waits for an import to end."""
 
 
 class ClientTimeoutError(Exception):
@@ -25,7 +30,14 @@ def enforce_deadline(seconds: float | None) -> Iterator[None]:
         return
     assert threading.current_thread() is threading.main_thread(), "only the main thread can be interrupted"
 
+    # PyTorch imports this for its first optimizer, and the seconds that it takes must not count against a client.
+    import_module("torch._dynamo")
+    began = monotonic()
+
     def on_alarm(signum: int, frame: FrameType | None) -> None:
+        # An interrupted import leaves a broken module, on which all later clients of this process would fail.
+        if _is_importing(frame) and monotonic() < began + seconds + MAX_IMPORT_S:
+            return
         raise ClientTimeoutError(f"local training took longer than {seconds:g} s (client.timeout_s)")
 
     previous_handler = signal.signal(signal.SIGALRM, on_alarm)
@@ -37,3 +49,9 @@ def enforce_deadline(seconds: float | None) -> Iterator[None]:
         # Stop the timer first: a late alarm could kill the process once the old handler is back.
         signal.setitimer(signal.ITIMER_REAL, 0.0)
         signal.signal(signal.SIGALRM, previous_handler)
+
+
+def _is_importing(frame: FrameType | None) -> bool:
+    while frame is not None and frame.f_code.co_name != "_find_and_load":
+        frame = frame.f_back
+    return frame is not None
