@@ -116,8 +116,9 @@ class MultiprocessEngine:
     """The number of groups (nodes) into which the clients are divided. It sets the order in which updates are summed,
     and so affects rounding. The default is min(4, clients)."""
     hosts: Count | Literal["auto"] | None = None
-    """The number of worker processes; `auto` is one per core. It does not affect results. The default is min(2, nodes).
-    On GPUs, `auto` is one per GPU, and so is the default, up to the clients of a typical round."""
+    """The number of worker processes; `auto` is one per core. No more start than there are clients. It does not affect
+    results. The default is min(2, nodes). On GPUs, `auto` is one per GPU, and so is the default, up to the clients of a
+    typical round."""
     device: Device | None = field(default=None, metadata=ADDED_LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU."""
     deterministic: bool = field(default=True, metadata=ADDED_LATER)

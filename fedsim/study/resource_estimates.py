@@ -16,6 +16,7 @@ from fedsim.core.reply_sums import MAX_HELD_BYTES
 from fedsim.core.state_serialization import flatten_state
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.experiment.privacy_plan import predict_privacy
+from fedsim.engine.run.host_count import MIN_HOST_BYTES, MODEL_COPIES_PER_HOST
 from fedsim.engine.run.memory_capacity import MAX_USED_FRACTION, estimate_client_state_size, format_bytes
 from fedsim.engine.run.run import execute_run
 from fedsim.metrics import Evaluated, Event, MetricsConfig, RoundDone
@@ -23,7 +24,14 @@ from fedsim.metrics.peak_rss import peak_rss_bytes
 from fedsim.metrics.sinks.base import Sink
 from fedsim.participation.buffered.schedule_lookahead import AsyncScheduleSummary, summarize_async_schedule
 from fedsim.participation.schedules.statistics import summarize_participation_process
-from fedsim.scenario import EvaluationConfig, RayEngine, Scenario, ValueWithSource, get_value_sources
+from fedsim.scenario import (
+    EvaluationConfig,
+    MultiprocessEngine,
+    RayEngine,
+    Scenario,
+    ValueWithSource,
+    get_value_sources,
+)
 from fedsim.strategies.gossip import Gossip
 from fedsim.system.process_resources import count_usable_cores, read_free_ram, read_free_shared_memory
 
@@ -233,9 +241,12 @@ def list_memory_and_disk_needs(experiment: Experiment, cohorts: CohortSizeEstima
         yield ResourceRequirement("stored client state", need.total_bytes, need.tier, note)
     in_flight = list(_list_async_training_ram_needs(experiment))
     yield from in_flight
+    hosts = scenario.count_hosts(population.num_clients)
+    count = min(population.num_clients, hosts if isinstance(hosts, int) else count_usable_cores())
+    if isinstance(scenario.engine, MultiprocessEngine):
+        each = MIN_HOST_BYTES + MODEL_COPIES_PER_HOST * 4 * size
+        yield ResourceRequirement("host processes", count * each, "ram", f"{count} x about {format_bytes(each)}")
     if isinstance(scenario.engine, RayEngine) and scenario.engine.address == "local":
-        hosts = scenario.count_hosts(population.num_clients)
-        count = hosts if isinstance(hosts, int) else count_usable_cores()
         base = max(0, peak_rss_bytes() - data)
         yield ResourceRequirement(
             "host processes", count * base, "ram", f"{count} x {format_bytes(base)}, the size of this process"
