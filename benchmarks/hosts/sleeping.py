@@ -1,6 +1,7 @@
 """Rounds of a model that sleeps in proportion to its examples, so that a few cores can stand for many.
 
 100 clients have log-normal sizes, and 32 take part in a round. Apart from `engine.hosts`, all settings are defaults.
+The model has dropout, so its clients train one at a time, like those of a large model. A lane would sleep only once.
 The ideal is the time that the busiest host would sleep if each client, longest first, went to the least busy host. Each
 round gives one ratio, the ideal over the whole round's wall time. The first round is left out.
 """
@@ -36,7 +37,7 @@ class Sleeper(nn.Module):
     def forward(self, x):
         if self.training:
             time.sleep(self.seconds * len(x))
-        return self.layer(x) + self.weights[0]
+        return self.layer(nn.functional.dropout(x, 0.1, self.training)) + self.weights[0]
 """
 STRATEGIES: dict[str, dict[str, Any]] = {
     "FedAvg": {"name": "fedavg"},
@@ -89,6 +90,7 @@ def report(counts: Sequence[int], folder: Path, address: str | None) -> None:
         serial = time_rounds(awake, folder, strategy=strategy, engine={"kind": "serial"})[1]
         for hosts in counts:
             seconds, run = time_rounds(scenario, folder, strategy=strategy, engine=engine | {"hosts": hosts})
+            assert run.summary["engine"]["training"].startswith("sequential")
             assert run.summary["params_sha256"] == serial.summary["params_sha256"]
             total = np.array([EXAMPLE_S * sizes[cohort].sum() for cohort in cohorts[1:]])
             ideal = np.array([EXAMPLE_S * compute_ideal(sizes[cohort].tolist(), hosts) for cohort in cohorts[1:]])

@@ -162,7 +162,7 @@ class RayEngine:
     """The custom Ray resources that each worker requires, for example {big: 1}."""
     classes: tuple[HostGroup, ...] = ()
     """Run some groups of clients (nodes) on particular types of machines, each type with its own workers. `hosts` gives
-    the number of workers for all other nodes."""
+    the number of workers for all other nodes. Beyond one per node, they start only on idle cores."""
     capacity_timeout_s: Annotated[float, Gt(0)] = 300.0
     """The number of seconds that a Ray worker may wait for free cluster resources before the run fails."""
     address: str = "local"

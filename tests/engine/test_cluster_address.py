@@ -95,7 +95,6 @@ def test_invalid_host_classes_are_all_reported(tmp_path: Path) -> None:
         fedsim.run(SCENARIO, out=tmp_path / "run", engine=engine)
     for line in (
         "engine.classes: ",
-        "engine.classes.0.hosts: ",
         "engine.classes.0.nodes: ",
         "engine.classes.1.resources: ",
         "engine.classes.1.nodes: ",

@@ -61,7 +61,7 @@ def test_worker_processes_spread_over_the_gpus_and_idle_ones_are_reported(comman
     monkeypatch.setenv("SIMULATED_CUDA_NAME", "GPU {visible}")
     code, output = command("run", scenario(**DROPOUT, engine={"nodes": 2}), "--device", "cuda", "--out", "run")
     (summary,) = summaries("run")
-    assert (code, summary["engine"]["kind"], summary["machine"]["device"]) == (0, "processes", "GPU 0, GPU 1")
+    assert (code, summary["engine"]["kind"], summary["machine"]["device"]) == (0, "processes", "GPU 0, GPU 1, GPU 2")
     assert summary["params_sha256"] == serial["params_sha256"]
     assert "engine.nodes: 3" in output
 

@@ -144,16 +144,13 @@ def choose_number_of_hosts(
         return 0
     if 0 < gpus_per_host < 1:  # A fraction cannot span two GPUs, so a host with 0.6 uses up a whole one.
         gpus_per_host = int(10_000 / int(1 / gpus_per_host + 1e-9)) / 10_000
-    base_needs = {"CPU": 1.0, "GPU": gpus_per_host}
-    needed = {**base_needs, **resources}
-    others = [{**base_needs, **host_class.resources} for host_class in classes for _ in range(host_class.hosts)]
+    needed, others = _list_needs(gpus_per_host, resources, classes)
 
     def choose(fits: int) -> int:
         if min(fits, at_most) <= num_nodes:
             return min(fits, at_most)
         # Further hosts are optional, so they do not wait for cores that other jobs are using.
-        idle, _ = _count_hosts_that_fit_cluster(needed, others, only_idle=True)
-        return max(num_nodes, min(idle, at_most))
+        return max(num_nodes, min(count_hosts_on_idle_resources(gpus_per_host, resources, classes), at_most))
 
     fits, shortage = _count_hosts_that_fit_cluster(needed, others)
     if fits >= num_nodes or (fits > 0 and (not grow or autoscaler.read_autoscaler_status() is None)):
@@ -178,6 +175,22 @@ def choose_number_of_hosts(
                 reported = now
                 notice(f"waiting for machines to join: {fits} of {num_nodes} hosts fit; {shortage}", kind="waiting")
             time.sleep(POLL_S)
+
+
+def count_hosts_on_idle_resources(
+    gpus_per_host: float, resources: Mapping[str, float], classes: Sequence[HostGroup]
+) -> int:
+    """Return how many hosts could start at once, beside those of `classes`."""
+    return _count_hosts_that_fit_cluster(*_list_needs(gpus_per_host, resources, classes), only_idle=True)[0]
+
+
+def _list_needs(
+    gpus_per_host: float, resources: Mapping[str, float], classes: Sequence[HostGroup]
+) -> tuple[dict[str, float], list[dict[str, float]]]:
+    """Return the resources of a general host, and those of each host of the classes."""
+    base_needs = {"CPU": 1.0, "GPU": gpus_per_host}
+    others = [{**base_needs, **host_class.resources} for host_class in classes for _ in range(host_class.hosts)]
+    return {**base_needs, **resources}, others
 
 
 def _count_hosts_that_fit_cluster(

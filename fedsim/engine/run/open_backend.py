@@ -183,9 +183,13 @@ def _open_ray_backend(
     if local:
         reject_hosts_beyond_ram(cores)
     with nullcontext(ray) if ray is not None else open_ray_session(engine.address, cores, folder / "ray.log", notice):
-        from fedsim.backends.ray.cluster import choose_number_of_hosts
+        from fedsim.backends.ray.cluster import choose_number_of_hosts, count_hosts_on_idle_resources
         from fedsim.backends.ray.grid import RayGrid
 
+        if engine.classes:
+            # Hosts beyond one per remaining node are optional. They must not take the room of a class.
+            idle = count_hosts_on_idle_resources(engine.gpus_per_host, engine.resources, engine.classes)
+            at_most = min(at_most, max(nodes, idle))
         placement = place_hosts_on_ray_gpus(engine, nodes, at_most, notice) if on_gpu else None
         plan = experiment.build_host_plan("cpu" if placement is None else "cuda", memory_folder)
         timeout_s = engine.capacity_timeout_s
