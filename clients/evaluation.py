@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from fedsim.clients import gpu
 from fedsim.clients.device_arrays import TrainingDevice
-from fedsim.clients.evaluation_batch_size import choose_batch_size, measure_memory_per_example
+from fedsim.clients.evaluation_batch_size import CONVOLUTION_BATCH_SIZE, choose_batch_size, measure_memory_per_example
 from fedsim.clients.feature_cache import CachedForward, find_cacheable_backbone
 from fedsim.clients.kernels.convolution import choose_evaluation_forward_fn
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, copy_to_tensor
@@ -183,7 +183,9 @@ class Evaluator:
             if fields is not None and "input_ids" in fields.columns:
                 row[:, fields.columns["input_ids"]] = x[:1, fields.columns["input_ids"]]
             return choose_batch_size(estimate_activation_bytes_per_example(self._module, row), self._sized_for)
-        return choose_batch_size(measure_memory_per_example(self._module, x), self._sized_for)
+        size = choose_batch_size(measure_memory_per_example(self._module, x), self._sized_for)
+        is_tuned = self._kernel in TUNED_KERNELS and not self._earlier_kernels and self._sized_for == "cpu"
+        return min(size, CONVOLUTION_BATCH_SIZE) if is_tuned else size
 
     def check_model_and_loss(self) -> None:
         """Check on two test examples that the loss can compare the model's outputs with the targets.

@@ -18,6 +18,8 @@ from fedsim.models.modules.restore_after_forward import restoring_module_tensors
 DEFAULT_BATCH_SIZE = 512
 MAX_DEFAULT_BATCH_BYTES = 512 << 20
 """An evaluation batch has `DEFAULT_BATCH_SIZE` examples if they need at most this many bytes."""
+CONVOLUTION_BATCH_SIZE = 128
+"""The limit for a convolutional network on a CPU. Larger batches are no faster, and hosts share them less evenly."""
 REDUCED_BATCH_BYTES = {"cpu": 64 << 20, "cuda": 512 << 20}
 """The bytes of an evaluation batch when examples are large. A few large examples already keep a CPU core busy."""
 

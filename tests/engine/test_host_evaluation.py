@@ -172,3 +172,11 @@ def test_evaluation_on_two_hosts_equals_serial(
     monkeypatch.setattr(Evaluator, "run", lambda *_: pytest.fail("the driver evaluated"))
     hosted = fedsim.run(source | {"engine": two_hosts | {"nodes": 8}}, out=tmp_path / "hosted").summary
     assert (hosted["final"], hosted["params_sha256"]) == (serial["final"], serial["params_sha256"])
+
+
+@pytest.mark.parametrize(("earlier", "expected"), [(False, 128), (True, 512)])
+def test_convolutional_networks_are_evaluated_in_small_batches_unless_the_run_is_stored(earlier, expected):
+    data = {"dataset": "digits", "clients": 4}
+    scenario = read({"name": "a", "rounds": 1, "data": data, "model": {"name": "cnn"}}, {})
+    experiment = build_experiment(replace(scenario, client=replace(scenario.client, earlier_kernels=earlier)))
+    assert experiment.build_host_plan().evaluation_batch == expected
