@@ -646,7 +646,7 @@ def add_weighted_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -
     >>> add_weighted_rows(None, np.array([1.0, 10.0]), np.array([[1, 2], [3, 4]], np.float32))
     array([31., 42.])
     """
-    if isinstance(rows, np.ndarray) and rows.shape[1] > 4 * _COLUMNS_IN_CACHE:
+    if isinstance(rows, np.ndarray) and rows.shape[1] > 32 * _COLUMNS_IN_CACHE:
         return _add_long_rows(np.zeros(rows.shape[1]) if total is None else total, coefficients, rows)
     # The sum is computed in float64 on the device of `rows`. Most sums need only one call, so accepting None as the
     # total saves allocating a zero vector.

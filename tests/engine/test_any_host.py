@@ -177,7 +177,7 @@ def test_sums_are_freed_as_they_arrive_and_keep_their_bits():
 @pytest.mark.parametrize("count", [1, 2, 7])
 def test_long_rows_are_added_with_the_bits_of_one_einsum(count):
     generator = np.random.default_rng(count)
-    rows, weights = generator.normal(size=(count, 200_003)).astype(np.float32), generator.normal(size=count)
+    rows, weights = generator.normal(size=(count, 1_100_003)).astype(np.float32), generator.normal(size=count)
     rows[:, :10] = 0.0
     term = np.einsum("i,ij->j", weights, rows)
     assert add_weighted_rows(None, weights, rows).tobytes() == term.tobytes()
