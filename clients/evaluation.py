@@ -23,7 +23,7 @@ from fedsim.clients import gpu
 from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.clients.evaluation_batch_size import CONVOLUTION_BATCH_SIZE, choose_batch_size, measure_memory_per_example
 from fedsim.clients.feature_cache import CachedForward, find_cacheable_backbone
-from fedsim.clients.kernels.convolution import choose_evaluation_forward_fn
+from fedsim.clients.kernels.convnets.convolution import choose_evaluation_forward_fn
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, copy_to_tensor
 from fedsim.clients.personal.stacked_prediction import compute_stacked_logits, predicts_as_plain_mlp
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics

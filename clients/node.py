@@ -23,7 +23,7 @@ from fedsim.clients.device_arrays import CPU, TrainingDevice
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.hooks.local_buffers import add_read_only_buffers
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.lane_batching import Lane, LazyLaneTrainingResults
+from fedsim.clients.kernels.lanes.batching import Lane, LazyLaneTrainingResults
 from fedsim.clients.lane_orders import TrainedLanes
 from fedsim.clients.memory import Memory
 from fedsim.clients.personal.prediction import create_predictor

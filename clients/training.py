@@ -21,7 +21,11 @@ from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomTrainingIn
 from fedsim.clients.device_arrays import view_tensor_as_array
 from fedsim.clients.kernels import Kernel, LaneResult
 from fedsim.clients.kernels.cached_features import CachedFeaturesKernel, ClientFeatures, find_client_features
-from fedsim.clients.kernels.convolution import ConvnetTrainingStepper, ConvolutionKernel, OptimizedConvSequentialKernel
+from fedsim.clients.kernels.convnets.convolution import (
+    ConvnetTrainingStepper,
+    ConvolutionKernel,
+    OptimizedConvSequentialKernel,
+)
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult, check_custom_model
 from fedsim.clients.kernels.data_loading import (
     ExampleSource,
@@ -29,23 +33,23 @@ from fedsim.clients.kernels.data_loading import (
     create_example_source,
     may_apply_random_transforms,
 )
-from fedsim.clients.kernels.hook_lane import StepHookRunner
-from fedsim.clients.kernels.hook_models import compute_features
 from fedsim.clients.kernels.kernel_selection import (
     KernelChoice,
     choose_convolution_kernel,
     choose_kernel,
     count_clients_fitting_in_memory,
 )
-from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.lane_batching import ClientsToLanesSplitter
+from fedsim.clients.kernels.lanes.batching import ClientsToLanesSplitter
+from fedsim.clients.kernels.lanes.kernel import LaneKernel
+from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper
+from fedsim.clients.kernels.lanes.stateful import StatefulLaneKernel, StatefulLaneModel, StatefulStepper
+from fedsim.clients.kernels.lanes.stateful_check import choose_stateful_lanes
+from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
 from fedsim.clients.kernels.quadratic import QuadraticHookRunner, QuadraticKernel, QuadraticLoss
 from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
 from fedsim.clients.kernels.sequential import SequentialKernel
-from fedsim.clients.kernels.stacked_mlp import MlpTrainingStepper
-from fedsim.clients.kernels.stateful_lane import StatefulLaneKernel, StatefulLaneModel, StatefulStepper
-from fedsim.clients.kernels.stateful_lane_check import choose_stateful_lanes
-from fedsim.clients.kernels.vmap import VmapTrainingStepper
+from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
+from fedsim.clients.kernels.step_hooks.models import compute_features
 from fedsim.clients.lane_orders import LaneOrder, TrainedLanes
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.core import (

@@ -15,10 +15,10 @@ from torch import Tensor
 
 from fedsim.clients.custom.flat_vector_module import FlatVectorModule
 from fedsim.clients.kernels.base import LaneResult
-from fedsim.clients.kernels.hook_checks import find_hook_methods
-from fedsim.clients.kernels.hook_lane import StepHookRunner
-from fedsim.clients.kernels.hook_models import ModuleModel
-from fedsim.clients.kernels.hook_runner import LaneHooks, open_step_hooks
+from fedsim.clients.kernels.step_hooks.checks import find_hook_methods
+from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
+from fedsim.clients.kernels.step_hooks.models import ModuleModel
+from fedsim.clients.kernels.step_hooks.runner import LaneHooks, open_step_hooks
 from fedsim.core import ClientData, LocalTrainingConfig, ScenarioError
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, STEP_METHODS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters

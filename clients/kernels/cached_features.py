@@ -16,11 +16,11 @@ from fedsim.clients.batches import Batches, count_processed_examples
 from fedsim.clients.feature_cache import Entry, FeatureCache, compute_features, find_cacheable_backbone
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.data_loading import copy_to_tensor
-from fedsim.clients.kernels.hook_runner import LaneHooks
 from fedsim.clients.kernels.kernel_selection import KernelChoice
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
+from fedsim.clients.kernels.step_hooks.runner import LaneHooks
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, StepHook, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters

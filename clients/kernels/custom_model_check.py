@@ -17,9 +17,9 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.clients.gpu import warn_if_bfloat16_is_emulated
-from fedsim.clients.kernels.dense_layers import DenseStepper
-from fedsim.clients.kernels.dense_tracing import trace_dense_network
-from fedsim.clients.kernels.vmap import VmapTrainingStepper
+from fedsim.clients.kernels.lanes.dense_layers import DenseStepper
+from fedsim.clients.kernels.lanes.dense_tracing import trace_dense_network
+from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
 from fedsim.clients.reproducible_numerics import without_tf32
 from fedsim.core import ScenarioError
 from fedsim.models import Model

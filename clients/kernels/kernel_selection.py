@@ -13,10 +13,10 @@ from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
-from fedsim.clients.kernels.convnet_tracing import TracedLayerSequence, trace_module_into_layer_sequence
-from fedsim.clients.kernels.convolution import ConvolutionSpeedups, find_convolution_speedups
+from fedsim.clients.kernels.convnets.convnet_tracing import TracedLayerSequence, trace_module_into_layer_sequence
+from fedsim.clients.kernels.convnets.convolution import ConvolutionSpeedups, find_convolution_speedups
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult
-from fedsim.clients.kernels.lane_layers import LaneLayers
+from fedsim.clients.kernels.lanes.stateful_layers import LaneLayers
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.models import Model

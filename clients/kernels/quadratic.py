@@ -15,9 +15,6 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.kernels.base import LaneResult
-from fedsim.clients.kernels.hook_lane import StepHookRunner
-from fedsim.clients.kernels.hook_models import FunctionalModel
-from fedsim.clients.kernels.hook_runner import LaneHooks, open_step_hooks
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.stacked_parameters import (
     StackedClientParameters,
@@ -25,6 +22,9 @@ from fedsim.clients.kernels.stacked_parameters import (
     get_gradient_shift,
     unflatten_optimizer_state,
 )
+from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
+from fedsim.clients.kernels.step_hooks.models import FunctionalModel
+from fedsim.clients.kernels.step_hooks.runner import LaneHooks, open_step_hooks
 from fedsim.core import LocalTrainingConfig, TargetSpec, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, LocalStep, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters

@@ -25,10 +25,6 @@ from fedsim.clients.kernels.data_loading import (
 )
 from fedsim.clients.kernels.gradient_accumulation import accumulate_gradients, compute_gradients, compute_model_output
 from fedsim.clients.kernels.heavy_ball import can_take_heavy_ball_step, take_heavy_ball_step
-from fedsim.clients.kernels.hook_lane import StepHookRunner
-from fedsim.clients.kernels.hook_models import ModuleModel
-from fedsim.clients.kernels.hook_runner import LaneHooks, open_step_hooks
-from fedsim.clients.kernels.hook_step import Step
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.stacked_parameters import (
     StackedClientParameters,
@@ -38,7 +34,11 @@ from fedsim.clients.kernels.stacked_parameters import (
     make_gradients_writable,
     unflatten_optimizer_state,
 )
-from fedsim.clients.kernels.step_hook import call_step_hook
+from fedsim.clients.kernels.step_hooks.callback import call_step_hook
+from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
+from fedsim.clients.kernels.step_hooks.models import ModuleModel
+from fedsim.clients.kernels.step_hooks.runner import LaneHooks, open_step_hooks
+from fedsim.clients.kernels.step_hooks.step import Step
 from fedsim.core import ClientData, Layout, LocalTrainingConfig, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, StepHook, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedsim.clients.kernels.hook_models import LayerRecorder
+from fedsim.clients.kernels.step_hooks.models import LayerRecorder
 from fedsim.core.personalization import PersonalMethod
 
 Predictor = Callable[[nn.Module, Tensor], Tensor]

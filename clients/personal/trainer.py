@@ -16,14 +16,14 @@ import torch
 from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomTrainingInputs
 from fedsim.clients.device_arrays import CPU, TrainingDevice, get_gpu_tensor, view_array_as_tensor, view_tensor_as_array
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.hook_checks import PersonalizedHook
-from fedsim.clients.kernels.lane_batching import (
+from fedsim.clients.kernels.lanes.batching import (
     ClientsToLanesSplitter,
     Lane,
     MultiLaneTrainer,
     MultiPhaseTrainingKernel,
     can_join_lanes,
 )
+from fedsim.clients.kernels.step_hooks.checks import PersonalizedHook
 from fedsim.clients.memory import Memory
 from fedsim.clients.personal.lane import PersonalizedTrainingLane
 from fedsim.clients.personal.private_tensor_selection import assign_shared_private_or_frozen

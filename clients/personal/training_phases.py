@@ -10,8 +10,8 @@ import numpy as np
 
 from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.hook_checks import PersonalizedHook
-from fedsim.clients.kernels.lane_batching import Lane, MultiLaneTrainer, train_joined_lanes
+from fedsim.clients.kernels.lanes.batching import Lane, MultiLaneTrainer, train_joined_lanes
+from fedsim.clients.kernels.step_hooks.checks import PersonalizedHook
 from fedsim.clients.storage_formats import Rows
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, ScenarioError, rng

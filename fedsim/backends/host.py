@@ -21,7 +21,7 @@ from fedsim.clients.custom.kernel import CustomTrainingFactory
 from fedsim.clients.device_arrays import CPU, TrainingDevice
 from fedsim.clients.evaluation import EvaluationChunkResults, EvaluationJob, Evaluator
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.lane_batching import MultiLaneTrainer
+from fedsim.clients.kernels.lanes.batching import MultiLaneTrainer
 from fedsim.clients.node import Node, PreparedTrainingTask, collect_lanes_to_train_together, finish_training_tasks
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import PersonalTrainer, create_trainer

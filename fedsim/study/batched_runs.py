@@ -12,7 +12,7 @@ from time import perf_counter
 from fedsim.analysis.run_result import RunResult
 from fedsim.backends.grid import CollectedReplies
 from fedsim.backends.serial import SerialGrid
-from fedsim.clients.kernels.lane_batching import Lane, MultiLaneTrainer
+from fedsim.clients.kernels.lanes.batching import Lane, MultiLaneTrainer
 from fedsim.clients.node import PreparedTrainingTask, collect_lanes_to_train_together, finish_training_tasks
 from fedsim.engine.round.pausable_training import PendingRound, Suspendable
 from fedsim.system.signals import Stopped

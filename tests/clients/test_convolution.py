@@ -14,9 +14,10 @@ from torch.nn import functional
 
 from fedsim.api import read
 from fedsim.clients.evaluation import Evaluator
-from fedsim.clients.kernels import convolution, sequential, winograd
-from fedsim.clients.kernels.conv_layers import ForwardBackwardState, WinogradConvolution, to_channels_last
-from fedsim.clients.kernels.convnet_tracing import trace_module_into_layer_sequence
+from fedsim.clients.kernels import sequential
+from fedsim.clients.kernels.convnets import convolution, winograd
+from fedsim.clients.kernels.convnets.conv_layers import ForwardBackwardState, WinogradConvolution, to_channels_last
+from fedsim.clients.kernels.convnets.convnet_tracing import trace_module_into_layer_sequence
 from fedsim.clients.training import Trainer
 from fedsim.core import Examples, LocalTrainingConfig
 from fedsim.core.client_hooks import TrainingAdjustments

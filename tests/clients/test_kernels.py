@@ -12,10 +12,11 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from fedsim.clients.batches import draw_batches
-from fedsim.clients.kernels import LaneResult, sequential, vmap
+from fedsim.clients.kernels import LaneResult, sequential
 from fedsim.clients.kernels.data_loading import CpuExampleSource, OnDeviceExampleSource
-from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.vmap import VmapTrainingStepper
+from fedsim.clients.kernels.lanes import vmap
+from fedsim.clients.kernels.lanes.kernel import LaneKernel
+from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
 from fedsim.clients.training import Trainer
 from fedsim.core import CapacityError, LocalTrainingConfig, ScenarioError
 from fedsim.models import Model

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.vmap import VmapTrainingStepper
+from fedsim.clients.kernels.lanes.kernel import LaneKernel
+from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, TargetSpec
 from fedsim.data import Partitioned

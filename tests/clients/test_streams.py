@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels import stacked_mlp as softmaxes
-from fedsim.clients.kernels.lane_batching import Lane, LazyLaneTrainingResults, MultiLaneTrainer
+from fedsim.clients.kernels.lanes import stacked_mlp as softmaxes
+from fedsim.clients.kernels.lanes.batching import Lane, LazyLaneTrainingResults, MultiLaneTrainer
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.client_hooks import TrainingAdjustments
@@ -134,7 +134,7 @@ def test_lane_size_does_not_matter_if_batches_fill_simd_vectors(lane: int) -> No
 def test_a_small_limit_on_pending_updates_changes_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
     data = ragged((6,), np.full(CLIENTS, 20))
     trainer = Trainer(Linear(), LocalTrainingConfig(local_steps=1), data, 1)
-    monkeypatch.setattr("fedsim.clients.kernels.lane_batching.MAX_PENDING_UPDATE_BYTES", 4 * trainer.layout.size * 10)
+    monkeypatch.setattr("fedsim.clients.kernels.lanes.batching.MAX_PENDING_UPDATE_BYTES", 4 * trainer.layout.size * 10)
     draw = np.random.default_rng(1)
     assert_as_alone([lane for _ in range(4) for lane in lanes_of(trainer, draw, 100)])
 

@@ -17,8 +17,8 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 from fedsim.clients.batches import draw_batches
-from fedsim.clients.kernels.stacked_mlp import MlpTrainingStepper
-from fedsim.clients.kernels.vmap import VmapTrainingStepper
+from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper
+from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, ScenarioError
 from fedsim.models.modules.building import build_model

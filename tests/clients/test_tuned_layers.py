@@ -10,11 +10,11 @@ import pytest
 import torch
 from torch import nn
 
-from fedsim.clients.kernels.conv_layers import ForwardBackwardState
-from fedsim.clients.kernels.convnet_tracing import trace_module_into_layer_sequence
-from fedsim.clients.kernels.convolution import choose_evaluation_forward_fn
-from fedsim.clients.kernels.folded_module import fold_module
-from fedsim.clients.kernels.norm_layers import BatchNorm
+from fedsim.clients.kernels.convnets.conv_layers import ForwardBackwardState
+from fedsim.clients.kernels.convnets.convnet_tracing import trace_module_into_layer_sequence
+from fedsim.clients.kernels.convnets.convolution import choose_evaluation_forward_fn
+from fedsim.clients.kernels.convnets.folded_module import fold_module
+from fedsim.clients.kernels.convnets.norm_layers import BatchNorm
 from fedsim.clients.training import Trainer
 from fedsim.models.mobilenet_v2 import MobileNetV2
 from fedsim.models.modules.buffers import set_training_mode

@@ -13,7 +13,7 @@ from weakref import WeakSet
 import pytest
 
 import fedsim
-from fedsim.clients.kernels.lane_batching import LazyLaneTrainingResults
+from fedsim.clients.kernels.lanes.batching import LazyLaneTrainingResults
 from fedsim.clients.node import Node
 from fedsim.clients.training import Trainer
 from fedsim.metrics.summary import read_summary

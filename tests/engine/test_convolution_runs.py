@@ -10,7 +10,8 @@ import pytest
 
 import fedsim
 from fedsim.clients import training
-from fedsim.clients.kernels import convolution, kernel_selection
+from fedsim.clients.kernels import kernel_selection
+from fedsim.clients.kernels.convnets import convolution
 from fedsim.engine.run import session
 from fedsim.engine.run.folder import write_run_metadata
 from fedsim.study.verify import verify

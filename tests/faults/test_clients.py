@@ -17,7 +17,7 @@ import fedsim
 from fedsim.api import read
 from fedsim.cli import main
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.lane_batching import ClientsToLanesSplitter
+from fedsim.clients.kernels.lanes.batching import ClientsToLanesSplitter
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientError, FedsimError, NonFiniteError
 from fedsim.engine.experiment import build_experiment

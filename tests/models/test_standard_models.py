@@ -9,9 +9,9 @@ import yaml
 
 import fedsim
 from fedsim.cli.scenario.new import Template, new
-from fedsim.clients.kernels.conv_layers import ForwardBackwardState
-from fedsim.clients.kernels.convnet_tracing import trace_module_into_layer_sequence
-from fedsim.clients.kernels.convolution import ConvolutionSpeedups
+from fedsim.clients.kernels.convnets.conv_layers import ForwardBackwardState
+from fedsim.clients.kernels.convnets.convnet_tracing import trace_module_into_layer_sequence
+from fedsim.clients.kernels.convnets.convolution import ConvolutionSpeedups
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment.build_from_scenario import build_experiment
 from fedsim.models import get_catalog

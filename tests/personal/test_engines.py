@@ -7,7 +7,7 @@ import pytest
 
 import fedsim
 from fedsim.cli import main
-from fedsim.clients.kernels.lane_batching import LazyLaneTrainingResults
+from fedsim.clients.kernels.lanes.batching import LazyLaneTrainingResults
 from fedsim.clients.personal.trainer import PersonalTrainer
 from tests import commands
 from tests.clients.fakes import full_except

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedsim.clients.kernels import hook_step
+from fedsim.clients.kernels.step_hooks import step as hook_step
 from fedsim.privacy.accountant import compute_epsilon
 from fedsim.privacy.dp_sgd import DpSgd
 from fedsim.privacy.ledger import MAX_SAMPLED_MECHANISMS, Mechanisms

@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.device_arrays import get_gpu_tensor
 from fedsim.clients.kernels.data_loading import ExampleSource, create_example_source, load_client_examples
-from fedsim.clients.kernels.hook_checks import HookMethod, PersonalizedHook, find_hook_methods
-from fedsim.clients.kernels.hook_models import ALIGNMENT, LayerRecorder
+from fedsim.clients.kernels.step_hooks.checks import HookMethod, PersonalizedHook, find_hook_methods
+from fedsim.clients.kernels.step_hooks.models import ALIGNMENT, LayerRecorder
 from fedsim.clients.training_timeout import ClientTimeoutError
 from fedsim.core import ClientData, Layout, LocalTrainingConfig
 from fedsim.core.client_hooks import TrainingAdjustments

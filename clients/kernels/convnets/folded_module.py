@@ -10,7 +10,7 @@ from torch import Tensor, fx, nn
 from torch.nn import functional
 from torch.nn.utils.fusion import fuse_conv_bn_weights
 
-from fedsim.clients.kernels.convnet_tracing import has_pytorch_hooks, trace_without_side_effects
+from fedsim.clients.kernels.convnets.convnet_tracing import has_pytorch_hooks, trace_without_side_effects
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.restore_after_forward import restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error

@@ -15,17 +15,21 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.clients.kernels.clipped_gradients import find_plain_layers, sum_clipped_by_layer, sum_clipped_rows
-from fedsim.clients.kernels.hook_checks import HookMethod, is_finite
-from fedsim.clients.kernels.hook_lane import LaneInputs, Positions
-from fedsim.clients.kernels.hook_models import (
+from fedsim.clients.kernels.stacked_parameters import make_gradients_writable
+from fedsim.clients.kernels.step_hooks.checks import HookMethod, is_finite
+from fedsim.clients.kernels.step_hooks.clipped_gradients import (
+    find_plain_layers,
+    sum_clipped_by_layer,
+    sum_clipped_rows,
+)
+from fedsim.clients.kernels.step_hooks.lane import LaneInputs, Positions
+from fedsim.clients.kernels.step_hooks.models import (
     ForwardPass,
     FunctionalModel,
     ModuleModel,
     StepModel,
     split_into_named_tensors,
 )
-from fedsim.clients.kernels.stacked_parameters import make_gradients_writable
 from fedsim.core import Layout, rng
 from fedsim.plugins.errors import PluginNonFiniteError
 

@@ -18,10 +18,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedsim.clients.kernels import winograd
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
-from fedsim.clients.kernels.channels_last import ChannelsLastAdapter
-from fedsim.clients.kernels.conv_layers import (
+from fedsim.clients.kernels.convnets import winograd
+from fedsim.clients.kernels.convnets.channels_last import ChannelsLastAdapter
+from fedsim.clients.kernels.convnets.conv_layers import (
     BackwardFunction,
     ChannelsLastCrashDetector,
     ForwardBackwardState,
@@ -29,9 +29,9 @@ from fedsim.clients.kernels.conv_layers import (
     may_module_crash_in_channels_last,
     to_channels_last,
 )
-from fedsim.clients.kernels.convnet_tracing import TracedLayerSequence, trace_module_into_layer_sequence
+from fedsim.clients.kernels.convnets.convnet_tracing import TracedLayerSequence, trace_module_into_layer_sequence
+from fedsim.clients.kernels.convnets.folded_module import fold_module
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches
-from fedsim.clients.kernels.folded_module import fold_module
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters

@@ -14,8 +14,8 @@ from fedsim.clients.kernels.kernel_selection import (
     count_clients_fitting_in_memory,
     estimate_client_bytes,
 )
-from fedsim.clients.kernels.lane_layers import DropoutRecorder, LaneLayers, list_batch_norm_buffers
-from fedsim.clients.kernels.stateful_lane import StatefulLaneModel
+from fedsim.clients.kernels.lanes.stateful import StatefulLaneModel
+from fedsim.clients.kernels.lanes.stateful_layers import DropoutRecorder, LaneLayers, list_batch_norm_buffers
 from fedsim.clients.reproducible_numerics import without_tf32
 from fedsim.core import LocalTrainingConfig
 from fedsim.models import Model

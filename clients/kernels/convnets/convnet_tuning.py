@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor
 
-from fedsim.clients.kernels import winograd
-from fedsim.clients.kernels.conv_layers import (
+from fedsim.clients.kernels.convnets import winograd
+from fedsim.clients.kernels.convnets.conv_layers import (
     AutogradLayer,
     Convolution,
     ConvolutionBias,
@@ -23,8 +23,8 @@ from fedsim.clients.kernels.conv_layers import (
     WindowConvolution,
     WinogradConvolution,
 )
-from fedsim.clients.kernels.norm_layers import BatchNorm
-from fedsim.clients.kernels.strip_convolution import StripConvolution
+from fedsim.clients.kernels.convnets.norm_layers import BatchNorm
+from fedsim.clients.kernels.convnets.strip_convolution import StripConvolution
 
 BATCHABLE_LAYERS = (
     StripConvolution,

@@ -29,14 +29,14 @@ from fedsim.clients.batches import Batches, BatchSizes, draw_batches
 from fedsim.clients.device_arrays import view_array_as_tensor, view_tensor_as_array
 from fedsim.clients.kernels.base import Kernel, LaneResult
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches, as_readonly_tensor, may_apply_random_transforms
-from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
-from fedsim.clients.kernels.stacked_mlp import (
+from fedsim.clients.kernels.lanes.kernel import LaneKernel
+from fedsim.clients.kernels.lanes.stacked_mlp import (
     MlpTrainingStepper,
     MultiLaneCrossEntropy,
     detect_simd_width,
     find_examples_left_over_by_simd,
 )
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
 from fedsim.core import Layout
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments

@@ -24,9 +24,6 @@ from fedsim.clients.kernels.data_loading import (
     copy_to_tensor,
     create_example_source,
 )
-from fedsim.clients.kernels.hook_lane import StepHookRunner
-from fedsim.clients.kernels.hook_runner import LaneHooks, open_step_hooks
-from fedsim.clients.kernels.hook_stepper import HookedStepper, StepFunction
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.stacked_parameters import (
     StackedClientParameters,
@@ -34,7 +31,10 @@ from fedsim.clients.kernels.stacked_parameters import (
     get_gradient_shift,
     unflatten_optimizer_state,
 )
-from fedsim.clients.kernels.step_hook import TrainingStepWithHook
+from fedsim.clients.kernels.step_hooks.callback import TrainingStepWithHook
+from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
+from fedsim.clients.kernels.step_hooks.runner import LaneHooks, open_step_hooks
+from fedsim.clients.kernels.step_hooks.stepper import HookedStepper, StepFunction
 from fedsim.core import ClientData, Layout, LocalTrainingConfig
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters

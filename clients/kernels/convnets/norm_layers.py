@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn.utils.fusion import fuse_conv_bn_weights
 
-from fedsim.clients.kernels.conv_layers import BackwardFunction, ForwardBackwardState, aten
+from fedsim.clients.kernels.convnets.conv_layers import BackwardFunction, ForwardBackwardState, aten
 
 
 @dataclass(frozen=True, eq=False)

@@ -20,8 +20,8 @@ from torch.func import grad_and_value, vmap
 from fedsim.clients.batches import Batches, draw_batches
 from fedsim.clients.kernels.base import Kernel, LaneResult
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches, as_readonly_tensor, copy_to_tensor
-from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.lane_layers import LaneLayers, PaddedBatchMode
+from fedsim.clients.kernels.lanes.kernel import LaneKernel
+from fedsim.clients.kernels.lanes.stateful_layers import LaneLayers, PaddedBatchMode
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.sequential import derive_step_seed
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters, make_gradients_writable

@@ -16,13 +16,13 @@ from torch import Tensor
 
 from fedsim.clients.batches import Batches
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches
-from fedsim.clients.kernels.hook_checks import is_finite
-from fedsim.clients.kernels.hook_models import FunctionalModel, ModuleModel, StepModel, split_into_named_tensors
-from fedsim.clients.kernels.hook_runner import LaneHooks
-from fedsim.clients.kernels.hook_step import Reports, Step
 from fedsim.clients.kernels.kernel_selection import has_convolutions
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters, find_unused_tensors
+from fedsim.clients.kernels.step_hooks.checks import is_finite
+from fedsim.clients.kernels.step_hooks.models import FunctionalModel, ModuleModel, StepModel, split_into_named_tensors
+from fedsim.clients.kernels.step_hooks.runner import LaneHooks
+from fedsim.clients.kernels.step_hooks.step import Reports, Step
 from fedsim.core.contracts import Ids
 
 StepFunction = Callable[[StackedClientParameters, LocalStepMinibatches, OptimizerStepSettings], Tensor]

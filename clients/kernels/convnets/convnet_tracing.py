@@ -15,8 +15,8 @@ from torch import Tensor, fx, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from fedsim.clients.kernels import winograd
-from fedsim.clients.kernels.conv_layers import (
+from fedsim.clients.kernels.convnets import winograd
+from fedsim.clients.kernels.convnets.conv_layers import (
     AutogradLayer,
     BackwardFunction,
     ChannelsLastCrashDetector,
@@ -32,8 +32,13 @@ from fedsim.clients.kernels.conv_layers import (
     as_height_width_pair,
     may_module_crash_in_channels_last,
 )
-from fedsim.clients.kernels.convnet_tuning import BATCHABLE_LAYERS, FoldedNorm, fold_norms, reorder_layers_for_speed
-from fedsim.clients.kernels.norm_layers import BatchNorm
+from fedsim.clients.kernels.convnets.convnet_tuning import (
+    BATCHABLE_LAYERS,
+    FoldedNorm,
+    fold_norms,
+    reorder_layers_for_speed,
+)
+from fedsim.clients.kernels.convnets.norm_layers import BatchNorm
 from fedsim.models.modules import input_output_hooks, random_generators
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.fx_tracing import trace

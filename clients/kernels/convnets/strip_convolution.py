@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from fedsim.clients.kernels.conv_layers import (
+from fedsim.clients.kernels.convnets.conv_layers import (
     BackwardFunction,
     Convolution,
     ForwardBackwardState,

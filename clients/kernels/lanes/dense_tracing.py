@@ -11,8 +11,8 @@ import torch
 from torch import Tensor, fx, nn
 from torch.nn import functional
 
-from fedsim.clients.kernels.convnet_tracing import has_pytorch_hooks
-from fedsim.clients.kernels.dense_layers import Activation, DenseStepper, Layer, LayerNorm, Linear
+from fedsim.clients.kernels.convnets.convnet_tracing import has_pytorch_hooks
+from fedsim.clients.kernels.lanes.dense_layers import Activation, DenseStepper, Layer, LayerNorm, Linear
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.fx_tracing import trace
 from fedsim.task import Loss

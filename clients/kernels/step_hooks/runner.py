@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 import numpy.typing as npt
 from torch import Tensor
 
-from fedsim.clients.kernels.hook_lane import LaneInputs, Positions, StepHookRunner
-from fedsim.clients.kernels.hook_models import StepModel
-from fedsim.clients.kernels.hook_step import Reports, Step
+from fedsim.clients.kernels.step_hooks.lane import LaneInputs, Positions, StepHookRunner
+from fedsim.clients.kernels.step_hooks.models import StepModel
+from fedsim.clients.kernels.step_hooks.step import Reports, Step
 from fedsim.core import rng
 from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters

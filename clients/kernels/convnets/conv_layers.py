@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from fedsim.clients.kernels import winograd
+from fedsim.clients.kernels.convnets import winograd
 
 aten = torch.ops.aten
 BackwardFunction = Callable[[Tensor], Tensor]

@@ -1,0 +1,1 @@
+"""PyTorch kernels for convolutional networks on a CPU."""

@@ -1,0 +1,1 @@
+"""PyTorch kernels that train many clients per call, for GPUs and tiny models."""
