@@ -1,0 +1,1 @@
+"""Read an `nn.Module` into a table of layers, from which the kernels without autograd are built."""

@@ -1,0 +1,169 @@
+"""The table of layers: what a module computes, in one spelling.
+
+Value 0 is the module's input, value k + 1 is the output of layer k, and the last value is the module's output. No layer
+changes a value in place. Shapes leave out the batch axis. Parameters and buffers are the module's own tensors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from torch import Tensor
+
+Pair = tuple[int, int]
+Shape = tuple[int, ...]
+
+
+@dataclass(frozen=True, eq=False)
+class Dense:
+    """A linear layer on a flat input."""
+
+    weight: Tensor
+    bias: Tensor | None
+
+
+@dataclass(frozen=True, eq=False)
+class Convolution:
+    """A two-dimensional convolution. `padding` counts the zeros above and left; the output's shape sets the others."""
+
+    weight: Tensor
+    bias: Tensor | None
+    stride: Pair
+    padding: Pair
+    dilation: Pair
+    groups: int
+
+
+@dataclass(frozen=True)
+class Activation:
+    """A function of each entry, under its name in `torch.nn.functional`, such as `relu`."""
+
+    name: str
+    options: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Pool:
+    """Pooling over windows of one size. The output's shape shows `ceil_mode`. Global pooling has one window."""
+
+    kind: Literal["max", "average"]
+    size: Pair
+    stride: Pair
+    padding: Pair
+    counts_padding: bool = True
+
+
+@dataclass(frozen=True)
+class Dropout:
+    """Dropout that is active in the traced mode, of single entries or of whole channels."""
+
+    p: float
+    channels: bool
+
+
+@dataclass(frozen=True, eq=False)
+class BatchNorm:
+    """Batch normalization. If it `uses_batch`, it updates `running` (mean, variance) and `counter`, where given."""
+
+    weight: Tensor | None
+    bias: Tensor | None
+    running: tuple[Tensor, Tensor] | None
+    counter: Tensor | None
+    momentum: float | None
+    eps: float
+    uses_batch: bool
+
+
+@dataclass(frozen=True, eq=False)
+class GroupNorm:
+    """Group normalization."""
+
+    weight: Tensor | None
+    bias: Tensor | None
+    groups: int
+    eps: float
+
+
+@dataclass(frozen=True)
+class Add:
+    """The sum of two values of one shape."""
+
+
+@dataclass(frozen=True)
+class Subsample:
+    """`x[:, :, ::rows, ::columns]`."""
+
+    stride: Pair
+
+
+@dataclass(frozen=True)
+class PadChannels:
+    """Channels of zeros around those of an image."""
+
+    before: int
+    after: int
+
+
+@dataclass(frozen=True)
+class Reshape:
+    """Each example's entries in the same order, in the layer's shape."""
+
+
+@dataclass(frozen=True)
+class LogSoftmax:
+    """The logarithm of the softmax of a flat input."""
+
+
+@dataclass(frozen=True)
+class Other:
+    """A known function of each example, without parameters or state, that only autograd differentiates."""
+
+    function: Callable[[Tensor], Tensor]
+
+
+Operation = (
+    Dense
+    | Convolution
+    | Activation
+    | Pool
+    | Dropout
+    | BatchNorm
+    | GroupNorm
+    | Add
+    | Subsample
+    | PadChannels
+    | Reshape
+    | LogSoftmax
+    | Other
+)
+
+
+@dataclass(frozen=True)
+class Layer:
+    """One operation, the values that it reads, its output's shape, and its name for messages."""
+
+    operation: Operation
+    inputs: tuple[int, ...]
+    shape: Shape
+    name: str
+
+
+@dataclass(frozen=True)
+class Table:
+    """A module's layers in the order in which they run.
+
+    `submodules` gives the input and the output value of each submodule that runs once, by its name.
+    """
+
+    input_shape: Shape
+    layers: tuple[Layer, ...]
+    submodules: Mapping[str, Pair] = field(default_factory=dict)
+
+    def get_shape(self, value: int) -> Shape:
+        return self.layers[value - 1].shape if value else self.input_shape
+
+
+class UnsupportedError(Exception):
+    """A module or a setting is beyond the tracer or a kernel. The message names the layer or the option."""
