@@ -134,6 +134,8 @@ class LocalTrainingConfig:
     """Whether release 0.1 or 0.2 began the run. Its lanes and evaluation batches then keep their sizes."""
     head_by_declaration: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether the default head is the layer declared last, because release 0.3 began the run."""
+    tolerates_nonfinite: bool = field(default=False, repr=False, metadata={"internal": True})
+    """Whether NaN and infinity make no client fail, because the run reports epsilon and a failure would reveal data."""
     precision: Literal["float32", "bfloat16"] = field(default="float32", metadata=ADDED_LATER)
     """The precision of the forward and backward pass in training. bfloat16 uses PyTorch's autocast. The trained
     parameters, the loss, the optimizer and evaluation stay in float32.

@@ -398,7 +398,9 @@ class Experiment:
         attack = self.scenario.attack
         poisons = attack is not None and attack.defines("poison_batch")
         has_step_hooks = poisons or any(overrides(hook, *STEP_METHODS) for hook in self.client_hooks)
-        return replace(self.scenario.client, caches_features=not has_step_hooks)
+        privacy = self.scenario.effective_privacy
+        has_epsilon = privacy is not None and privacy.delta is not None
+        return replace(self.scenario.client, caches_features=not has_step_hooks, tolerates_nonfinite=has_epsilon)
 
     @cached_property
     def custom_local_training(self) -> CustomTrainingFactory | None:
