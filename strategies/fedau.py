@@ -52,31 +52,20 @@ class FedAU(Rule[IntervalEstimatorState]):
     """The longest interval between participations that is counted (the paper's K); null means no cutoff."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject non-uniform client weights; FedAU assumes 1/N."""
         yield from check_uniform_weights(self.weights, "fedau")
 
     def start(self, params: Parameters, population: Population) -> IntervalEstimatorState:
-        """Start with an aggregation weight of 1 for every client."""
         return participation_intervals.create_interval_estimator(population.num_clients)
 
     def ask(self, state: IntervalEstimatorState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the sum of the updates, each weighted by its client's mean participation interval divided by N."""
         return {"update": LinearSum(state.weight[cohort.clients] / len(state.weight))}
 
     def step(
         self, state: IntervalEstimatorState, cohort: Cohort, sums: Sums
     ) -> tuple[IntervalEstimatorState, Vector | None]:
-        """Return the weighted sum of the client updates as the model update, and update FedAU's client weights.
-
-        A client's weight is the mean number of rounds between its participations.
-        """
         after = participation_intervals.update_interval_estimator(state, cohort.clients, self.cutoff)
         return after, sums["update"] if len(cohort) else None
 
     def build_diagnostics(self, state: IntervalEstimatorState, cohort: Cohort) -> Diagnostics:
-        """Report each client's FedAU aggregation weight, and which clients reached the absence limit in this round.
-
-        The weight is the mean number of rounds between a client's participations. Each gap is capped at `cutoff`
-        rounds.
-        """
+        """Report the w_i, and whose interval the cutoff closed."""
         return participation_intervals.build_diagnostics(state, cohort, self.cutoff)

@@ -25,7 +25,13 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core.config.key_aliases import accept_keyword_aliases
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
-from fedsim.strategies.inverse_probability import InverseProbabilities, Probabilities, create_inverse_probabilities
+from fedsim.strategies.inverse_probability import (
+    Cutoff,
+    InverseProbabilities,
+    Probabilities,
+    create_inverse_probabilities,
+    get_cutoff,
+)
 
 
 @accept_keyword_aliases
@@ -49,6 +55,8 @@ class FedAvg(Rule[InverseProbabilities]):
     """Divide by the participants' weight, divide by the weight of all clients, or scale each update by 1/p_i."""
     probabilities: Probabilities = "known"
     """The source of p_i for `normalise: inverse_probability`."""
+    cutoff: Cutoff = field(default=None, metadata=ADDED_LATER)
+    """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i."""
     server_noise: Annotated[float, Ge(0)] = field(default=0.0, metadata=ADDED_LATER)
     """Noise multiplier: the standard deviation of Gaussian noise on the sum of updates, divided by its sensitivity."""
     dp_delta: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
@@ -62,31 +70,19 @@ class FedAvg(Rule[InverseProbabilities]):
 
     @property
     def sampled_sums(self) -> tuple[str, ...]:
-        """The requests that make up the update, if they are divided by `cohort.chances`."""
         return ("update",) if self.normalise == "inverse_probability" else ()
 
     def is_unbiased(self) -> bool:
-        """Return True if updates are divided by known participation probabilities, which makes their sum unbiased."""
         return self.needs_probabilities()
 
     def needs_probabilities(self) -> bool:
-        """Return True if updates are divided by probabilities that the participation process must provide."""
         return self.normalise == "inverse_probability" and self.probabilities == "known"
 
     def start(self, params: Parameters, population: Population) -> InverseProbabilities:
-        """Return FedAvg's initial state, which tracks the clients' inverse participation probabilities.
-
-        They are used as weights only with `normalise: inverse_probability`.
-        """
-        return create_inverse_probabilities(
-            self.probabilities if self.normalise == "inverse_probability" else "known", population
-        )
+        source = self.probabilities if self.normalise == "inverse_probability" else "known"
+        return create_inverse_probabilities(source, population, get_cutoff(self))
 
     def ask(self, state: InverseProbabilities, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sum of the participants' updates.
-
-        With `normalise: inverse_probability`, each update is also divided by its client's participation probability.
-        """
         weights = state.population.weights[cohort.clients]
         scaled = weights * state.get_factors(cohort) if self.normalise == "inverse_probability" else weights
         return {"update": LinearSum(scaled)}
@@ -94,16 +90,14 @@ class FedAvg(Rule[InverseProbabilities]):
     def step(
         self, state: InverseProbabilities, cohort: Cohort, sums: Sums
     ) -> tuple[InverseProbabilities, Vector | None]:
-        """Return the next state and FedAvg's model update, the weighted sum of the participants' updates.
-
-        With `normalise: participants`, the sum is divided by the participants' total weight.
-        """
-        after, divided = state.update_estimate(cohort), self.normalise == "participants"
+        after = state.update_estimate(cohort)
+        divided = self.normalise == "participants"
         # Return None rather than zeros, so that server momentum and weight decay do not move the model either.
         if len(cohort) == 0 and (divided or not self.server_noise):
             return after, None
-        return after, sums["update"] / state.population.weights[cohort.clients].sum() if divided else sums["update"]
+        if divided:
+            return after, sums["update"] / state.population.weights[cohort.clients].sum()
+        return after, sums["update"]
 
     def build_diagnostics(self, state: InverseProbabilities, cohort: Cohort) -> Diagnostics:
-        """Report the clients' inverse participation probabilities, if FedAvg estimates them during the run."""
         return state.build_diagnostics(cohort)

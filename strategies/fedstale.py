@@ -43,7 +43,7 @@ the model nor H, which biases the update by -beta P(empty) H.
 
 Departures from the paper: the a_i can be proportional to the number of examples, and the p_i can be listed or
 estimated. To match the authors' code, set `probabilities: estimated`, `weights: examples`, `on_empty: skip` and
-`server_weight_decay: 5e-4`.
+`server_weight_decay: 5e-4`. After a long absence an estimated 1/p_i is large, and `cutoff` bounds it as in FedAU.
 """
 
 from __future__ import annotations
@@ -70,25 +70,28 @@ from fedsim.core.contracts import (
     Sums,
     Vector,
 )
-from fedsim.strategies import inverse_probability
-from fedsim.strategies.inverse_probability import InverseProbabilities, Probabilities
+from fedsim.strategies.inverse_probability import (
+    Cutoff,
+    InverseProbabilities,
+    Probabilities,
+    create_inverse_probabilities,
+    get_cutoff,
+)
 
-INITIAL_BETA, AVERAGING_RATE = 0.5, 0.2
-"""The initial value of `beta: auto`, and the weight of the newest round in its moving averages."""
+INITIAL_BETA = 0.5
+AVERAGING_RATE = 0.2
+"""The weight of the newest round in the moving averages of `beta: auto`."""
 
 
 @dataclass(frozen=True)
 class AutoBetaState:
-    """FedStale's running estimate of the best beta, its weight for stale updates (option `beta: auto`).
-
-    The best beta is the one that minimizes the variance of the model update.
+    """The running estimate of beta*.
 
     Attributes
     ----------
-    product : a moving average of the inner product <new update, stored update>, as a weighted sum over the clients.
-    square : the same moving average for the squared norm of the stored update.
-    beta : the estimate, product / square, clipped to the allowed range.
-    exact : whether clients take part independently with known probabilities, as this estimate assumes.
+    product, square : the moving averages of its numerator and its denominator.
+    beta : their ratio, clipped.
+    exact : whether clients take part independently with known p_i, as the formula assumes.
     """
 
     product: float
@@ -97,16 +100,7 @@ class AutoBetaState:
     exact: bool
 
     def update_beta_estimate(self, product: float, square: float, largest: float) -> AutoBetaState:
-        """Update FedStale's estimate of beta, its weight for stale updates, with the statistics of one round.
-
-        The estimate is the moving average of `product` divided by the moving average of `square`.
-
-        Parameters
-        ----------
-        product : the weighted sum over the participants of the inner product <new update, stored update>.
-        square : the weighted sum of the squared norms of their stored updates.
-        largest : the upper limit of beta. The lower limit is 0.
-        """
+        """Add one round's estimates of both sums, and clip beta to [0, largest]."""
         product = (1 - AVERAGING_RATE) * self.product + AVERAGING_RATE * product
         square = (1 - AVERAGING_RATE) * self.square + AVERAGING_RATE * square
         beta = min(max(product / square, 0.0), largest) if square > 0 else self.beta  # 0 until memories exist
@@ -119,10 +113,10 @@ class FedStaleState:
 
     Attributes
     ----------
-    mean : the weighted mean of all clients' stored updates.
-    inverse : provides the inverse participation probabilities.
-    auto : the running estimate of beta, the weight of stale updates. It is set only with `beta: auto`.
-    betas : one beta per client. It is set only with `beta: per_client`.
+    mean : H.
+    inverse : the weights 1/p_i.
+    auto : the estimate for `beta: auto`.
+    betas : the beta_i for `beta: per_client`.
     """
 
     mean: Vector
@@ -161,54 +155,37 @@ class FedStale(Rule[FedStaleState]):
     """The upper limit for `beta: auto` and `beta: per_client`; null means 1. May exceed 1."""
     probabilities: Probabilities = "known"
     """The source of the participation probabilities p_i."""
+    cutoff: Cutoff = field(default=None, metadata=ADDED_LATER)
+    """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i."""
     on_empty: Literal["apply", "skip"] = "apply"
     """In a round without participants, move the model by beta H or skip the round."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject `beta_max`, the upper limit of an estimated beta, if FedStale's beta is a fixed number."""
         if self.beta_max is not None and not isinstance(self.beta, str):
             yield "beta_max", f"only applies to `beta: auto` and `per_client`, but beta is {self.beta:g}; remove it"
 
     def get_option_needing_independence(self) -> str | None:
-        """Return "beta" if FedStale's estimate of this option assumes that clients participate independently.
-
-        beta is the weight of stale updates. Return None if beta is not estimated under this assumption, or if the
-        scenario gives FedStale an explicit list of participation probabilities.
-        """
         return "beta" if self.beta == "auto" and not isinstance(self.probabilities, tuple) else None
 
     @property
     def sampled_sums(self) -> tuple[str, ...]:
-        """The requests that make up the update. They are divided by `cohort.chances`."""
         return ("update", "absent") if self.beta == "per_client" else ("update",)
 
     def is_unbiased(self) -> bool:
-        """Return whether the expected update equals the update under full participation.
-
-        This needs known participation probabilities (`probabilities: known`), and a server step even in rounds without
-        participants (`on_empty: apply`). The weight of stale updates must not be `beta: auto`.
-        """
         return self.needs_probabilities() and self.on_empty == "apply" and self.beta != "auto"
 
     def needs_probabilities(self) -> bool:
-        """Return True if the participation process must provide the clients' probabilities."""
         return self.probabilities == "known"
 
     def start(self, params: Parameters, population: Population) -> FedStaleState:
-        """Return FedStale's initial state, in which the mean of the stored updates is zero."""
-        inverse_probabilities = inverse_probability.create_inverse_probabilities(self.probabilities, population)
+        inverse = create_inverse_probabilities(self.probabilities, population, get_cutoff(self))
+        beta = self._clip_beta(INITIAL_BETA)
         if self.beta == "per_client":
-            return FedStaleState(
-                np.zeros(0), inverse_probabilities, betas=np.full(population.num_clients, self._clip_beta(INITIAL_BETA))
-            )
-        auto = (
-            AutoBetaState(
-                0.0, 0.0, self._clip_beta(INITIAL_BETA), inverse_probabilities.matches_independent_sampling(population)
-            )
-            if self.beta == "auto"
-            else None
-        )
-        return FedStaleState(np.zeros(len(params)), inverse_probabilities, auto)
+            return FedStaleState(np.zeros(0), inverse, betas=np.full(population.num_clients, beta))
+        auto = None
+        if self.beta == "auto":
+            auto = AutoBetaState(0.0, 0.0, beta, inverse.matches_independent_sampling(population))
+        return FedStaleState(np.zeros(len(params)), inverse, auto)
 
     def _clip_beta(self, beta: float) -> float:
         return min(beta, 1.0 if self.beta_max is None else self.beta_max)
@@ -217,16 +194,13 @@ class FedStale(Rule[FedStaleState]):
         return state.auto.beta if self.beta == "auto" and state.auto is not None else float(self.beta)
 
     def ask(self, state: FedStaleState, cohort: Cohort) -> dict[str, SumRequest]:
-        """Request the weighted sum of (new update - beta * stored update) over the participants.
-
-        beta is FedStale's weight for stale updates. More sums are requested to maintain the mean of the stored updates,
-        and to estimate beta if it is not fixed.
-        """
+        """Request the sums for v, H and, if it is estimated, beta."""
         weights = state.inverse.population.weights[cohort.clients]
         factors = state.inverse.get_factors(cohort)
         scaled = weights * factors  # a_i / p_i
         if state.betas is not None:
-            stale, ones = state.inverse.population.weights * state.betas, np.ones(len(cohort))  # a_i beta_i
+            stale = state.inverse.population.weights * state.betas  # a_i beta_i
+            ones = np.ones(len(cohort))
             return {
                 "update": LinearSum(scaled, stale[cohort.clients] * (1 - factors)),
                 "absent": LinearSum(np.zeros(len(stale)), stale, over="all memories"),
@@ -244,15 +218,13 @@ class FedStale(Rule[FedStaleState]):
         return requests
 
     def step(self, state: FedStaleState, cohort: Cohort, sums: Sums) -> tuple[FedStaleState, Vector | None]:
-        """Compute FedStale's update: the participants' weighted sum, plus beta times the mean of all stored updates.
-
-        The mean of the stored updates is then brought up to date.
-        """
+        """Compute v, then update H and the estimates."""
         after = state.inverse.update_estimate(cohort)
         if len(cohort) == 0 and self.on_empty == "skip":
             return replace(state, inverse=after), None
         if state.betas is not None:
-            betas, seen = state.betas.copy(), sums["squares"][:, 0] > 0
+            betas = state.betas.copy()
+            seen = sums["squares"][:, 0] > 0
             best = sums["products"][seen, 0] / sums["squares"][seen, 0]
             betas[cohort.clients[seen]] = np.clip(best, 0.0, self._clip_beta(np.inf))
             return replace(state, inverse=after, betas=betas), sums["update"] + sums["absent"]
@@ -266,18 +238,10 @@ class FedStale(Rule[FedStaleState]):
         return FedStaleState(state.mean + sums["innovation"], after, auto), update
 
     def get_stored_update_mean(self, state: FedStaleState) -> Vector | None:
-        """Return the weighted mean of all clients' stored updates.
-
-        Return None if each client has its own weight for stale updates (`beta: per_client`), because FedStale then does
-        not track this mean.
-        """
+        """Return H, which `beta: per_client` does not keep."""
         return state.mean if state.betas is None else None
 
     def build_diagnostics(self, state: FedStaleState, cohort: Cohort) -> Diagnostics:
-        """Report the values that FedStale estimates during the run, if any.
-
-        These are beta, the weight of stale updates, and the clients' inverse participation probabilities.
-        """
         base = state.inverse.build_diagnostics(cohort)
         if state.betas is not None:
             values = {**base.values, "beta": float(state.betas.mean())}

@@ -27,16 +27,17 @@ experiments search by swaps from a random start. Its targets are the fresh updat
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt
 
 from fedsim.core import EnvironmentInfo, ScenarioError
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import ClientRows, Cohort, Diagnostics, Ids, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies import inverse_probability
-from fedsim.strategies.inverse_probability import InverseProbabilities, Probabilities
+from fedsim.strategies.inverse_probability import Cutoff, InverseProbabilities, Probabilities, get_cutoff
 
 TINY = 1e-8
 """Added to a norm before dividing by it."""
@@ -93,6 +94,8 @@ class FedSteer(Rule[FedSteerState]):
     """Refit the participants' coefficients before the step, like the authors' code, or after it, which is unbiased."""
     probabilities: Probabilities = "known"
     """The source of the participation probabilities p_i."""
+    cutoff: Cutoff = field(default=None, metadata=ADDED_LATER)
+    """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Validate the option `core`, which lists the clients whose updates FedSteer uses to estimate all others.
@@ -125,7 +128,7 @@ class FedSteer(Rule[FedSteerState]):
         ):  # Some datasets give N only when they are loaded.
             raise ScenarioError(f"strategy.{key}: {message}")
         inverse_probabilities, basis = (
-            inverse_probability.create_inverse_probabilities(self.probabilities, population),
+            inverse_probability.create_inverse_probabilities(self.probabilities, population, get_cutoff(self)),
             np.zeros((len(core), size)),
         )
         return FedSteerState(

@@ -25,15 +25,22 @@ not divided by these numbers.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import ClassVar, Literal
 
 import numpy as np
 
 from fedsim.core.config.key_aliases import accept_keyword_aliases
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, SumRequest, Sums, Vector
 from fedsim.strategies.fedstale import FedStale, FedStaleState
-from fedsim.strategies.inverse_probability import InverseProbabilities, Probabilities, check_uniform_weights
+from fedsim.strategies.inverse_probability import (
+    Cutoff,
+    InverseProbabilities,
+    Probabilities,
+    check_uniform_weights,
+    get_cutoff,
+)
 
 
 @accept_keyword_aliases
@@ -59,11 +66,12 @@ class FedVARP(Rule[FedStaleState]):
     """Divide by the number of participants as in the paper, or scale by 1/p_i, which is unbiased."""
     probabilities: Probabilities = "known"
     """The source of p_i for `normalise: inverse_probability`."""
+    cutoff: Cutoff = field(default=None, metadata=ADDED_LATER)
+    """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i."""
     on_empty: Literal["apply", "skip"] = "apply"
     """In a round without participants, move the model by the mean of the stored updates, or skip the round."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject non-uniform client weights with `normalise: participants`, which assumes equal weights."""
         if self.normalise == "participants":
             yield from check_uniform_weights(self.weights, "fedvarp with normalise: participants")
 
@@ -71,56 +79,41 @@ class FedVARP(Rule[FedStaleState]):
     def _equivalent_fedstale(self) -> FedStale | None:
         if self.normalise == "participants":
             return None
-        return FedStale(beta=1.0, probabilities=self.probabilities, on_empty=self.on_empty)
+        return FedStale(beta=1.0, probabilities=self.probabilities, cutoff=get_cutoff(self), on_empty=self.on_empty)
 
     @property
     def sampled_sums(self) -> tuple[str, ...]:
-        """The requests that make up the update, if they are divided by `cohort.chances`."""
         return () if self._equivalent_fedstale is None else self._equivalent_fedstale.sampled_sums
 
     def is_unbiased(self) -> bool:
-        """Return True if updates are divided by known participation probabilities and empty rounds are not skipped."""
         return self._equivalent_fedstale is not None and self._equivalent_fedstale.is_unbiased()
 
     def needs_probabilities(self) -> bool:
-        """Return True if updates are divided by probabilities that the participation process must provide."""
         return self._equivalent_fedstale is not None and self._equivalent_fedstale.needs_probabilities()
 
     def start(self, params: Parameters, population: Population) -> FedStaleState:
-        """Return FedVARP's initial state, in which the mean of the stored updates is zero."""
         if self._equivalent_fedstale is not None:
             return self._equivalent_fedstale.start(params, population)
         return FedStaleState(np.zeros(len(params)), InverseProbabilities(population))
 
     def ask(self, state: FedStaleState, cohort: Cohort) -> Mapping[str, SumRequest]:
-        """Request the sum of the differences between each participant's new update and its stored update.
-
-        FedVARP needs two versions of this sum. The exact version gives the model update. The other version first rounds
-        each new update to the precision in which the client stores it. The server uses that version to keep its mean of
-        the stored updates accurate.
-        """
+        """Request sum_S (delta_i - h_i): exact for v, and with delta_i rounded as it is stored for H."""
         if self._equivalent_fedstale is not None:
             return self._equivalent_fedstale.ask(state, cohort)
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}
 
     def step(self, state: FedStaleState, cohort: Cohort, sums: Sums) -> tuple[FedStaleState, Vector | None]:
-        """Return the mean of all stored updates, plus the mean difference between new and stored updates.
-
-        The state's mean of the stored updates is then brought up to date.
-        """
         if self._equivalent_fedstale is not None:
             return self._equivalent_fedstale.step(state, cohort, sums)
         if len(cohort) == 0:
-            return state, state.mean if self.on_empty == "apply" else None  # avoids dividing by |S| = 0
+            return state, state.mean if self.on_empty == "apply" else None
         # Divide by N, not |S|, because H is the mean of all memories.
         mean = state.mean + sums["innovation"] / state.inverse.population.num_clients
         return replace(state, mean=mean), sums["update"] / len(cohort) + state.mean
 
     def get_stored_update_mean(self, state: FedStaleState) -> Vector:
-        """Return the weighted mean of all clients' stored updates."""
         return state.mean
 
     def build_diagnostics(self, state: FedStaleState, cohort: Cohort) -> Diagnostics:
-        """Report the clients' inverse participation probabilities, if FedVARP estimates them during the run."""
         return state.inverse.build_diagnostics(cohort)

@@ -60,7 +60,7 @@ PRESETS: Mapping[str, Mapping[str, Any]] = {
 
 @dataclass(frozen=True)
 class GossipState:
-    """The state of gossip between rounds: the models that wait to be averaged, and when each client trains next."""
+    """The messages that wait to be merged, and when each client trains next."""
 
     pending: PendingMessages = field(metadata={SAVED_AS: "mail"})
     clocks: ClientTrainingSchedule
@@ -68,7 +68,7 @@ class GossipState:
 
 @dataclass(frozen=True)
 class GossipExchangeResult:
-    """The result of one round of gossip communication: which models each client averages, and message counts.
+    """What each client merges in a round, and the counts of messages.
 
     Attributes
     ----------
@@ -149,27 +149,23 @@ class Gossip(TracksExplicitKeys, PeerRule):
 
     def __post_init__(self) -> None:
         for key, value in self.preset_values.items():
-            if not self.was_key_set_by_user(
-                key
-            ):  # an explicit value overrides the preset, even if it equals the default
+            # An explicit value overrides the preset, even if it equals the default.
+            if not self.was_key_set_by_user(key):
                 object.__setattr__(self, key, value)
 
     @property
     def preset_values(self) -> Mapping[str, Any]:
-        """The gossip settings of the paper that the option `preset` selects, used as defaults for the other options."""
         return PRESETS.get(self.preset or "", {})
 
     @property
     def needs(self) -> tuple[str, ...]:
-        """What gossip requires of the rest of a run; see `fedsim.core.needs`."""
         return ("rounds", "own_engine", "gradients") if self.tracking else ("rounds", "own_engine")
 
     def create_client_hooks(self) -> tuple[ClientHooks, ...]:
-        """Return the hook of `tracking`, if that is set."""
         return (TrackGradients(),) if self.tracking else ()
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for each option under which the corrections of `tracking` would not cancel."""
+        """Reject the options under which the corrections of `tracking` would not cancel."""
         conflicts = {
             "mixing": self.mixing != "metropolis",
             "self_weight": self.self_weight is not None,
@@ -182,7 +178,6 @@ class Gossip(TracksExplicitKeys, PeerRule):
                 yield key, f"`tracking` {text}; change this key, or turn tracking off"
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a graph that does not fit the number of clients."""
         problems = list(self.topology.find_problems_in(world))
         yield from ((f"topology.{key}".rstrip("."), message) for key, message in problems)
         if not problems and isinstance(self.topology, EdgeList):
@@ -192,27 +187,25 @@ class Gossip(TracksExplicitKeys, PeerRule):
                 yield "topology", str(error).removeprefix("strategy.topology: ")
 
     def get_graph(self, world: EnvironmentInfo, round: int) -> Graph:
-        """Return the communication graph of a round over all clients. Raise ScenarioError if it is disconnected."""
+        """Return a round's graph over all clients. Raise ScenarioError if it is disconnected."""
         try:
             return self.topology.get_graph(world, round, allow_disconnected=self.allow_disconnected)
         except ScenarioError as error:
             raise ScenarioError(f"strategy.topology: {error}, or set `allow_disconnected: true`") from error
 
     def start(self, world: EnvironmentInfo) -> GossipState:
-        """Check the communication graph, and return the initial state without any messages in flight."""
+        """Check the graph, and start with no message in flight."""
         self.get_graph(world, 1)
-        idle = ClientTrainingSchedule(np.zeros(0, np.int64), np.zeros(0, np.int64))
-        clocks = (
-            idle
-            if self.asynchronous is None
-            else self.asynchronous.create_training_schedule(world.seed, world.num_clients)
-        )
+        if self.asynchronous is None:
+            clocks = ClientTrainingSchedule(np.zeros(0, np.int64), np.zeros(0, np.int64))
+        else:
+            clocks = self.asynchronous.create_training_schedule(world.seed, world.num_clients)
         return GossipState(PendingMessages.empty(), clocks)
 
     def select_training_clients(
         self, state: GossipState, world: EnvironmentInfo, round: int, present: Ids
     ) -> tuple[GossipState, Ids]:
-        """Return the next state, and the ids of the available clients that are due to train in this round."""
+        """Return the next state, and the present clients that are due to train."""
         if self.asynchronous is None:
             return state, present
         clocks, due = self.asynchronous.advance_training_schedule(world.seed, state.clocks, round)
@@ -278,10 +271,6 @@ class Gossip(TracksExplicitKeys, PeerRule):
         return replace(state, pending=after), exchange
 
     def _find_dropped_edges(self, graph: Graph, seed: int, round: int) -> npt.NDArray[np.bool_]:
-        """Return a mask of the communication graph's directed edges that fail in this round of gossip.
-
-        The option `edge_drop_fraction` sets the share of edges that fail.
-        """
         if self.edge_drop_fraction == 0:
             return np.zeros(len(graph.senders), bool)
         # Both arcs of an edge get the same random number.
@@ -291,7 +280,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
     def _create_delivered_messages(
         self, graph: Graph, seed: int, round: int, client_weights: Vector | None
     ) -> PendingMessages:
-        """Create one message per edge of the graph, draw its delay, and return the messages that are not lost."""
+        """Draw each edge's delay, and leave out the lost messages."""
         senders, receivers = graph.senders, graph.receivers
         arrival = np.full(len(senders), round, np.int64)
         lost = np.zeros(len(senders), bool)
@@ -309,10 +298,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
     def _find_messages_ready_to_average(
         self, pending: PendingMessages, arrived: npt.NDArray[np.bool_], num_clients: int, present: Ids
     ) -> npt.NDArray[np.bool_]:
-        """Return a mask of the gossip messages whose models the receivers can average in this round.
-
-        A receiver must be available, and must have received enough models.
-        """
+        """Mark the messages whose receiver is present and has a full buffer."""
         can_merge = np.zeros(num_clients, bool)
         can_merge[present] = True
         if self.asynchronous is not None:

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from inspect import get_annotations
 from typing import Annotated, Literal
 
 import numpy as np
 from annotated_types import Gt, Le
 
 from fedsim.core import ScenarioError
-from fedsim.core.contracts import NO_DIAGNOSTICS, Cohort, Diagnostics, Population, Vector
+from fedsim.core.contracts import NO_DIAGNOSTICS, Cohort, Diagnostics, Ids, Population, Vector
 from fedsim.strategies import participation_intervals
 from fedsim.strategies.participation_intervals import IntervalEstimatorState
 
 Probability = Annotated[float, Gt(0), Le(1)]
 Probabilities = Literal["known", "estimated"] | tuple[Probability, ...]
 """`known` takes the p_i from the participation process, `estimated` uses participation intervals, or list N values."""
+# The type differs from that of FedAU's key, so that `--set strategy.name=...` does not carry its value over.
+Cutoff = Annotated[int, Gt(0)] | None
 
 
 @dataclass(frozen=True)
@@ -25,6 +28,7 @@ class InverseProbabilities:
 
     population: Population
     estimator: IntervalEstimatorState | None = None
+    cutoff: int | None = None
 
     def get_inverse_probabilities(self) -> Vector:
         """Return each client's inverse participation probability, 1 / p_i.
@@ -61,30 +65,36 @@ class InverseProbabilities:
         """Update the estimated probabilities with one round's participants. Empty and skipped rounds count too."""
         if self.estimator is None:
             return self
-        # p_i is the availability, so the clients that a selector's draw skipped count as present.
-        present = cohort.clients if cohort.draw is None else np.union1d(cohort.clients, cohort.draw.skipped)
-        return InverseProbabilities(
-            self.population, participation_intervals.update_interval_estimator(self.estimator, present, None)
-        )
+        present = _list_present(cohort)
+        estimator = participation_intervals.update_interval_estimator(self.estimator, present, self.cutoff)
+        return replace(self, estimator=estimator)
 
     def build_diagnostics(self, cohort: Cohort) -> Diagnostics:
         """Report the estimated inverse participation probabilities of a round, or nothing if they are known."""
-        return (
-            NO_DIAGNOSTICS
-            if self.estimator is None
-            else participation_intervals.build_diagnostics(self.estimator, cohort, None)
-        )
+        if self.estimator is None:
+            return NO_DIAGNOSTICS
+        present = Cohort(cohort.round, _list_present(cohort))
+        return participation_intervals.build_diagnostics(self.estimator, present, self.cutoff)
 
 
-def create_inverse_probabilities(probabilities: Probabilities, population: Population) -> InverseProbabilities:
-    """Create the object that provides each client's weight 1 / p_i, where p_i is its participation probability.
+def _list_present(cohort: Cohort) -> Ids:
+    # p_i is the availability, so the clients that a selector's draw skipped count as present.
+    return cohort.clients if cohort.draw is None else np.union1d(cohort.clients, cohort.draw.skipped)
 
-    The strategy's option `probabilities` decides whether the p_i are known, listed in the scenario, or estimated.
-    """
+
+def get_cutoff(rule: object) -> int | None:
+    """Return the built-in option `cutoff`, or None if a user's subclass has its own member of that name."""
+    owner = next((cls for cls in type(rule).__mro__ if "cutoff" in {*vars(cls), *get_annotations(cls)}), object)
+    return getattr(rule, "cutoff", None) if owner.__module__.startswith("fedsim.") else None
+
+
+def create_inverse_probabilities(
+    probabilities: Probabilities, population: Population, cutoff: int | None = None
+) -> InverseProbabilities:
+    """Return the weights 1/p_i before round 1."""
     if probabilities == "estimated":
-        return InverseProbabilities(
-            population, participation_intervals.create_interval_estimator(population.num_clients)
-        )
+        estimator = participation_intervals.create_interval_estimator(population.num_clients)
+        return InverseProbabilities(population, estimator, cutoff)
     if isinstance(probabilities, tuple):
         listed = np.asarray(probabilities, dtype=np.float64)
         if len(listed) != population.num_clients:

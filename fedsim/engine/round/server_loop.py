@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field, replace
@@ -24,6 +25,7 @@ from fedsim.engine.round.metrics import RunTotals, compute_round_metrics
 from fedsim.engine.round.plugin_metrics import PluginMetrics
 from fedsim.engine.round.robustness import add_counts, count_attackers, summarize_robustness
 from fedsim.engine.round.selection import RunSelection, SelectionState
+from fedsim.engine.round.step_warnings import find_step_warnings
 from fedsim.engine.round.traffic import record_traffic
 from fedsim.metrics.events import Notice, Vectors
 from fedsim.metrics.metric import Round
@@ -34,6 +36,8 @@ from fedsim.server.base import RoundResult, ServerState, ServerStrategy
 from fedsim.server.collusion import add_common_row
 from fedsim.server.probe import BiasVarianceProbe
 from fedsim.server.strategy import RuleStrategy
+
+log = logging.getLogger("fedsim")
 
 EvaluationResult = tuple[dict[str, float], float, Vectors]
 """The metrics of an evaluation, the seconds that it took, and the scores of the evaluated clients."""
@@ -68,6 +72,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
     _rule_metrics: Mapping[str, float] = field(default_factory=dict)
     _evaluations: list[tuple[int, Future[EvaluationResult], Mapping[str, float]]] = field(default_factory=list)
     _last_evaluation_end: float = field(default_factory=perf_counter)
+    _warned_options: set[str] = field(default_factory=set)
 
     def create_initial_progress(self) -> TrainingState:
         """Return the state before round 1, with a newly initialized global model."""
@@ -173,6 +178,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
             self.csv.scalars.add(round, scalars)
         traffic = record_traffic(self.environment, outcome)
         totals = self.progress.totals.add_round(outcome, attendance, traffic, self.environment.account.history)
+        self._warn_once(outcome, totals)
         attacked = count_attackers(population, outcome.cohort)
         totals = add_counts(totals, {**attacked, **outcome.diagnostics.values})
         compared_rule_states = (
@@ -195,6 +201,14 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         every = self.experiment.scenario.memory.audit
         audited = {} if every is None or round % every else self.measure_running_mean_rounding_error(round)
         return {**values, **self.compute_round_timings(completed.host_seconds), **audited}
+
+    def _warn_once(self, outcome: RoundResult, totals: RunTotals) -> None:
+        strategy = self.experiment.scenario.strategy
+        for option, text in find_step_warnings(strategy.rule, outcome, self.experiment.population, totals.last_seen):
+            if option not in self._warned_options:
+                self._warned_options.add(option)
+                section = "strategy" if strategy.rule is strategy else "strategy.inner"
+                log.warning("%s.%s: warning: in round %d, %s", section, option, outcome.cohort.round, text)
 
     def expose_models_to_custom_metrics(self, round: Round, completed: CompletedRound[RoundResult]) -> Round:
         """Add the new global model and its update to the object that user-defined metric functions receive."""

@@ -1,4 +1,4 @@
-"""Find the options under `memory:` that have no effect in a scenario."""
+"""Find the options under `memory:` that have no effect in a scenario, or whose default does harm."""
 
 from __future__ import annotations
 
@@ -35,6 +35,25 @@ def find_ineffective_memory_options(scenario: Scenario) -> Iterator[tuple[str, s
         yield "audit", f"{name} keeps no running mean of the clients' stored vectors"
     elif memory.audit is not None and memory.audit > scenario.rounds:
         yield "audit", f"the run ends after {scenario.rounds} rounds"
+
+
+def explain_outsized_stored_updates(scenario: Scenario) -> str | None:
+    """Return a warning if the clients' rate falls more than tenfold, and stored updates keep their size by default."""
+    strategy, client = scenario.strategy, scenario.client
+    keeps_size = strategy.stores_updates and scenario.memory.of is None and strategy.memory_of == "update"
+    if not keeps_size or client.has_constant_lr or getattr(strategy.rule, "beta", None) == 0:
+        return None
+    peak = 0.0
+    for round in (*range(1, scenario.rounds, 1 + scenario.rounds // 2000), scenario.rounds):
+        rate = client.get_lr(round)
+        peak = max(peak, rate)
+        if peak > 10.000001 * rate:
+            return (
+                f"the clients' learning rate falls more than tenfold by round {round:,}, but {strategy.name} uses "
+                "stored updates as they were sent, so old ones outweigh new ones; set `gradient` to rescale them, or "
+                "`update` to hide this warning"
+            )
+    return None
 
 
 def _stores_updates(scenario: Scenario) -> bool:

@@ -12,7 +12,7 @@ from fedsim.core.contracts import Ids
 from fedsim.data.table import Table
 from fedsim.data.text import Text
 from fedsim.scenario.checks.features import HUGE_VECTOR_SIZE
-from fedsim.scenario.checks.memory_warnings import find_ineffective_memory_options
+from fedsim.scenario.checks.memory_warnings import explain_outsized_stored_updates, find_ineffective_memory_options
 from fedsim.scenario.checks.no_participants import explain_why_no_client_update_arrives
 from fedsim.scenario.checks.privacy_validity import list_uncovered_uses
 from fedsim.scenario.checks.strategy.privacy import explain_withheld_epsilon
@@ -21,6 +21,7 @@ from fedsim.scenario.scenario import Scenario, Variant
 from fedsim.scenario.yaml_tree import find_yaml_node_at_path, find_yaml_node_or_ancestor
 from fedsim.strategies import get_catalog
 from fedsim.strategies.gossip import Gossip
+from fedsim.strategies.inverse_probability import get_cutoff
 
 FLOWER_ADAPTIVE_CLIPPING = (
     "DifferentialPrivacyClientSideAdaptiveClipping",
@@ -101,6 +102,8 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
         yield ("strategy", "consensus_lr"), f"{text}; set it, for example to 0.2 for top-10 %"
     for key, reason in find_ineffective_memory_options(scenario):
         yield ("memory", key), f"has no effect, because {reason}"
+    if outsized := explain_outsized_stored_updates(scenario):
+        yield ("memory", "of"), outsized
     if withheld := explain_withheld_epsilon(scenario):
         yield ("strategy", "dp_delta"), f"no epsilon is reported, because {withheld}"
     if (privacy := scenario.effective_privacy) is not None and privacy.delta is not None:
@@ -145,6 +148,9 @@ def _find_ineffective_strategy_options(rule: Strategy) -> Iterator[tuple[str, st
     divides_by = getattr(rule, "normalise", "inverse_probability")
     if divides_by != "inverse_probability" and getattr(rule, "probabilities", "known") != "known":
         yield "probabilities", f"has no effect with `normalise: {divides_by}`; only inverse_probability uses it"
+    is_estimated = divides_by == "inverse_probability" and getattr(rule, "probabilities", "estimated") == "estimated"
+    if not is_estimated and get_cutoff(rule) not in (None, getattr(type(rule), "cutoff", None)):
+        yield "cutoff", "has no effect, because the rule does not divide by estimated probabilities"
     if getattr(rule, "flower", None) in FLOWER_ADAPTIVE_CLIPPING:
         text = "Flower 1.41's adaptive clipping moves its bound the wrong way: the bound falls when updates are clipped"
         yield "flower", f"{text}; use fixed clipping, or fedavg with `privacy: {{kind: central, adaptive: {{}}}}`"
@@ -158,12 +164,14 @@ def _find_ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tupl
             text = f"is only a label here, so this entry runs {variant.scenario.strategy.name}"
             yield ("compare", str(variant.position), "name"), f"{text}; add `strategy: {variant.name}`, or rename it"
         for path, text in _find_ineffective_options(variant.scenario):
-            if ".".join(path) in variant.overridden_keys:
+            if ".".join(path) in variant.overridden_keys or text == explain_outsized_stored_updates(variant.scenario):
                 yield ("compare", str(variant.position), *path), text
     rules, taken = scenario.compare or (), {variant.position for variant in variants}
     indices = (index for index in range(len(rules) + len(taken)) if index not in taken)
     for index, rule in zip(indices, rules, strict=False):
         yield from ((("compare", str(index), key), text) for key, text in _find_ineffective_strategy_options(rule))
+        if outsized := explain_outsized_stored_updates(replace(scenario, strategy=rule)):
+            yield ("compare", str(index), "memory", "of"), outsized
 
 
 def _is_misleading_label(variant: Variant, scenario: Scenario) -> bool:

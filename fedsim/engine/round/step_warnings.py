@@ -1,0 +1,57 @@
+"""Notice a server step that follows its rule's definition, but is unlikely to be what the user wants."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from fedsim.core import Population, Rule
+from fedsim.core.contracts import WEIGHT, Ids
+from fedsim.server.base import RoundResult
+from fedsim.strategies.inverse_probability import get_cutoff
+from fedsim.strategies.robust import RobustRule
+
+LONG_INTERVAL = 20
+"""Shorter intervals occur by chance even among frequent clients."""
+
+
+def find_step_warnings(
+    rule: Rule | None, outcome: RoundResult, population: Population, last_seen: Ids
+) -> Iterator[tuple[str, str]]:
+    """Yield (the rule's option, warning). `last_seen` includes this round."""
+    if not len(outcome.cohort):
+        return
+    if WEIGHT in outcome.diagnostics.vectors and hasattr(rule, "cutoff"):
+        yield from _find_dominant_client(rule, outcome, population)
+    if isinstance(rule, RobustRule) and rule.over == "stored":
+        yield from _find_stall(outcome, population, last_seen)
+
+
+def _find_dominant_client(rule: object, outcome: RoundResult, population: Population) -> Iterator[tuple[str, str]]:
+    clients = outcome.cohort.clients
+    estimates = outcome.diagnostics.vectors[WEIGHT][clients]
+    shares = population.weights[clients] * estimates
+    top = shares.argmax()
+    # Under full participation, the shares sum to 1.
+    dominates = shares[top] > max(1.001, shares.sum() - shares[top])
+    if dominates and estimates[top] >= LONG_INTERVAL and get_cutoff(rule) is None:
+        cause = f"client {clients[top]} has the estimated weight 1/p = {estimates[top]:.0f} after a long absence"
+        effect = f"its update counts as {shares[top]:.3g} full rounds"
+        yield "cutoff", f"{cause}, so {effect}; set `cutoff` to bound the weight (FedAU uses 50)"
+
+
+def _find_stall(outcome: RoundResult, population: Population, last_seen: Ids) -> Iterator[tuple[str, str]]:
+    clients = population.training_clients
+    unseen = clients[last_seen[clients] == 0]
+    if not len(unseen) or outcome.update is None or not outcome.cohort.statistics.get("delta_square"):
+        return
+    is_stalled = not np.any(outcome.update)
+    if outcome.coefficients is not None and outcome.coefficients.stale is not None:
+        # An iterative rule only approaches a zero row: the other rows get a small part of their share.
+        total = outcome.coefficients.fresh.sum() + outcome.coefficients.stale.sum()
+        on_seen = total - outcome.coefficients.stale[unseen].sum()
+        is_stalled |= on_seen < 0.1 * total * (1 - len(unseen) / len(clients))
+    if is_stalled:
+        cause = f"{len(unseen)} of {len(clients)} clients have not yet taken part, and their zero rows stall the rule"
+        yield "over", f"{cause}; set `over: seen` to leave them out"
