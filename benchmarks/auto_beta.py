@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 import fedsim
-from fedsim.analysis.comparison import DEFAULT_MEASURES, Comparison
+from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.paired_statistics import compute_t_confidence_interval
 
 CARDS = [f"{paper}-{data}" for paper in ("fedau", "fedvarp", "fedstale") for data in ("digits", "synthetic")]
@@ -40,7 +40,7 @@ def run_card(card: str, seeds: int, out: Path, parallel: int | None) -> Comparis
 
 def format_row(card: str, comparison: Comparison) -> str:
     """Return one card's row of the table. `auto` is "no worse" unless its interval lies below the best fixed beta."""
-    accuracies = {beta: 100 * np.array(comparison.values(DEFAULT_MEASURES[0], beta)) for beta in (*FIXED, AUTO)}
+    accuracies = {beta: 100 * np.array(comparison.values(comparison.measures[0], beta)) for beta in (*FIXED, AUTO)}
     best = max(FIXED, key=lambda beta: float(accuracies[beta].mean()))
     worst = min(float(accuracies[beta].mean()) for beta in FIXED)
     gain = compute_t_confidence_interval(accuracies[AUTO] - accuracies[best])

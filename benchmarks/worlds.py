@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 import fedsim
-from fedsim.analysis.comparison import DEFAULT_MEASURES, Comparison
+from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.paired_statistics import compute_t_confidence_interval
 
 RULES = ("fedavg", "fedau", "fedstale", "fedvarp", "mifa")
@@ -58,7 +58,7 @@ def run_comparison(data: str, pattern: str, options: argparse.Namespace) -> Comp
 
 def table(data: str, pattern: str, comparison: Comparison) -> str:
     """Return a table of accuracies and their differences to FedAvg. Bold ones are not significantly below the best."""
-    ends = {line: 100 * np.array(comparison.values(DEFAULT_MEASURES[0], line)) for line in METHODS}
+    ends = {line: 100 * np.array(comparison.values(comparison.measures[0], line)) for line in METHODS}
     whole = {line: values for line, values in ends.items() if np.isfinite(values).all()}
     best = max(whole, key=lambda line: float(whole[line].mean()))
 

@@ -10,7 +10,6 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from functools import partial
 from typing import Any
 
 import pytest
@@ -140,9 +139,9 @@ def studies_train_their_own_runs(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def quick_studies(monkeypatch: pytest.MonkeyPatch) -> None:
     """Run one-process sweeps in this process, and draw no figures. Both would take longer than the small runs."""
-    from fedsim.study.workers import run_study_jobs
+    from fedsim.study.runner import StudyRunner
 
-    monkeypatch.setattr("fedsim.study.sweep.run_study_jobs", partial(run_study_jobs, allow_in_process=True))
+    monkeypatch.setattr("fedsim.study.sweep.StudyRunner", lambda *options, **_: StudyRunner(*options))
     monkeypatch.setattr("fedsim.analysis.comparison_files.render_panels_png", lambda *_: b"")
     monkeypatch.setattr("fedsim.analysis.paper_figure.render_vector_figure", lambda *_: b"")
 

@@ -7,43 +7,38 @@ and excluded from the means.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from html import escape
 from math import floor, log10, nan
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
 
-from fedsim.analysis.confidence_bands import ConfidenceBand, choose_band, compute_confidence_band
+from fedsim.analysis.confidence_bands import ConfidenceBand, choose_band
 from fedsim.analysis.curves.x_axis import TRAFFIC_METRICS, MetricSeries, plot_against_bytes_sent
 from fedsim.analysis.figures import ForestPlot, MetricSubplot, name_methods
 from fedsim.analysis.frames import COLUMNS, load_runs
 from fedsim.analysis.paired_statistics import (
     CONFIDENCE_LEVEL,
     ConfidenceInterval,
+    Paired,
     PairedDifference,
     RoundsToTarget,
-    adjust_p_values_by_holm,
     compute_extra_rounds_to_target,
     compute_median_rounds_to_target,
-    compute_t_confidence_interval,
     log_rank_p_value,
-    paired_difference,
     rounds_to_target,
 )
 from fedsim.analysis.per_client import (
-    build_client_score_plots,
-    evaluates_partly_untrained_model,
-    get_global_model_metric,
     note_training_examples,
-    read_final_client_scores,
-    sort_personal_metrics_first,
 )
+from fedsim.analysis.results import Results
 from fedsim.analysis.run_result import RunResult
-from fedsim.analysis.staleness import build_staleness_panels
+from fedsim.analysis.run_set import RunSet
+from fedsim.analysis.run_sources import describe_run
 from fedsim.analysis.tables import (
     TextTable,
     build_final_values_caption,
@@ -52,25 +47,21 @@ from fedsim.analysis.tables import (
     format_number,
     make_html_scrollable,
 )
-from fedsim.analysis.tenths import build_tenth_plots
 from fedsim.analysis.training_budgets import (
-    BUDGET_METRICS,
     TrainingBudgetCurves,
-    add_time_and_update_count_plots,
-    build_budget_curves,
 )
 from fedsim.analysis.tuning import GridSearchResults
 from fedsim.core.config.serialization import serialize_config_value
-from fedsim.metrics.client_scores import SHARED_TEST_SET
-from fedsim.metrics.metric import MetricDirection
+from fedsim.metrics.declarations import is_shown
+from fedsim.metrics.metric import Metric, MetricDirection, Reduction
 from fedsim.metrics.registry import (
+    MAIN_METRICS,
     describe_if_higher_or_lower_is_better,
     get_display_name,
-    get_metric_bounds,
     get_metric_or_placeholder,
     higher_is_better,
-    select_task_metrics,
 )
+from fedsim.store.database import RunRow
 from fedsim.system.terminal import escape_control_characters
 from fedsim.system.versions import read_package_versions
 
@@ -86,35 +77,25 @@ class ComparisonMetric:
     name: str
     metric: str
     is_mean_over_rounds: bool = False
+    declaration: Metric | None = field(default=None, compare=False, repr=False)
 
     @property
     def title(self) -> str:
         """The metric's human-readable name, for table headers and plot titles."""
-        return get_display_name(self.metric)
+        return get_display_name(self.metric, self.declaration)
 
     @property
     def better_direction(self) -> MetricDirection | None:
         """Which values of the metric are better: "higher", "lower", or None if neither are."""
-        return get_metric_or_placeholder(self.metric).better
+        return (self.declaration or get_metric_or_placeholder(self.metric)).better
 
-
-FINAL_VALUE_METRICS = (
-    "test_accuracy",
-    "node_accuracy_mean",
-    "test_loss",
-    "node_loss_mean",
-    "distance",
-    "consensus_distance",
-)
-AVERAGED_METRICS = ("update_variance", "probe_variance", "probe_bias2", "probe_variance_exact", "probe_bias2_exact")
-"""Metrics that are averaged over rounds. A suffix such as `.fedvarp` does not matter."""
-DEFAULT_MEASURES = (
-    *(ComparisonMetric(metric, metric) for metric in FINAL_VALUE_METRICS),
-    ComparisonMetric("update_variance", "update_variance", is_mean_over_rounds=True),
-    ComparisonMetric("probe_variance", "probe_variance.this", is_mean_over_rounds=True),
-    ComparisonMetric("probe_bias2", "probe_bias2.this", is_mean_over_rounds=True),
-    ComparisonMetric("objective_tv", "objective_tv"),
-)
+    @property
+    def reduction(self) -> Reduction:
+        """How a run's curve becomes one number."""
+        if self.is_mean_over_rounds:
+            return "mean"
+        declared = (self.declaration or get_metric_or_placeholder(self.metric)).over_rounds
+        return "cumulative" if declared == "cumulative" else "final"
 
 
 @dataclass(frozen=True)
@@ -219,75 +200,32 @@ class Comparison:
     @cached_property
     def rounds(self) -> pd.DataFrame:
         """A DataFrame of all metrics of all runs. Columns: label, run, name, strategy, seed, round, metric, value."""
-        return self._load_metrics_dataframe(None)
-
-    def _load_metrics_dataframe(self, metrics: Sequence[str] | None) -> pd.DataFrame:
         runs = {e.outcome.summary["run"]: e for e in self.entries if "run" in e.outcome.summary}
-        frame = load_runs([entry.outcome for entry in runs.values()], metrics)
+        frame = load_runs([entry.outcome for entry in runs.values()])
         return frame.assign(label=frame["run"].map({run: e.label for run, e in runs.items()}))[["label", *COLUMNS]]
 
-    @cached_property
-    def _stored_metric_curves(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
-        """The (rounds, values) arrays of the compared metrics, by (metric, strategy label) and then by seed."""
-        wanted = {
-            *TRAFFIC_METRICS,
-            *BUDGET_METRICS,
-            *(measure.metric for measure in self._metrics_eligible_for_comparison),
-        } | ({self.requested_target.metric} if self.requested_target else set())
-        series: dict[tuple[str, str], dict[int, tuple[Any, Any]]] = {}
-        frame = self._load_metrics_dataframe(sorted({*wanted, *map(get_global_model_metric, wanted)}))
-        for key, rows in frame.sort_values("round").groupby(["metric", "label", "seed"], sort=False):
-            metric, label, seed = map(str, key)
-            series.setdefault((metric, label), {})[int(seed)] = (rows["round"].to_numpy(), rows["value"].to_numpy())
-        return series
+    _stored_metric_curves: ClassVar[Mapping[tuple[str, str], Mapping[int, MetricSeries]]] = {}
+    """The curves in a comparison that an earlier release pickled, by (metric, label) and seed."""
 
     @cached_property
-    def _curves_adjusted_for_personalization(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
-        """The metric curves of a strategy comparison, keyed by (metric, strategy label) and then by seed.
-
-        Two adjustments make personalized and non-personalized strategies comparable:
-
-        - For a metric of personalized models, a strategy without such models uses its global model's curve.
-        - If some layers stay on the clients, the global model is partly untrained, so its curves are dropped. If
-          the clients' own models were evaluated on the whole test set, their mean takes its place.
-        """
-        series, wanted = dict(self._stored_metric_curves), {metric for metric, _ in self._stored_metric_curves}
-        for metric in wanted:
-            for label in self.labels:
-                # Without personal models, each client's model is the global one.
-                if (metric, label) not in series and (get_global_model_metric(metric), label) in series:
-                    series[metric, label] = series[get_global_model_metric(metric), label]
-        untrained = {
-            (m, e.label) for e in self.entries for m in wanted if evaluates_partly_untrained_model(m, e.outcome.summary)
-        }
-        series = {key: seeds for key, seeds in series.items() if key not in untrained}
-        for entry in self.entries:
-            judged = entry.outcome.summary.get("judged") or {}
-            own = (f"personal_{judged.get('metric')}_mean", entry.label)
-            if judged.get("on") == SHARED_TEST_SET and "global_model" in judged and own in series:
-                series[f"test_{judged['metric']}", entry.label] = series[own]
-                series = {key: seeds for key, seeds in series.items() if key[1] != own[1] or "personal_" not in key[0]}
-        return series
+    def _results(self) -> Results:
+        runs = RunSet(None, [_describe_compared_run(entry) for entry in self.entries])
+        by_entry = {(entry.label, entry.seed): run for entry, run in zip(self.entries, runs.runs, strict=True)}
+        for (metric, label), curves in self._stored_metric_curves.items():
+            runs.add_curves({(by_entry[label, seed].row.run, metric): curve for seed, curve in curves.items()})
+        for entry, run in zip(self.entries, runs.runs, strict=True):
+            for metric, (rounds, values) in (entry.outcome.curves or {}).items():
+                runs.add_curves({(run.row.run, metric): (np.array(rounds, np.int64), np.array(values, np.float64))})
+        groups = {label: [run for (own, _), run in by_entry.items() if own == label] for label in self.labels}
+        return Results(runs, groups, self.baseline, self.last)
 
     def series(self, metric: str, label: str) -> list[tuple[Any, Any]]:
         """Return one strategy's curves of a metric, as a (rounds, values) pair for each seed.
 
         Failed runs are left out, unless all runs of the strategy failed.
         """
-        return list(
-            (
-                self._get_successful_run_curves(metric, label)
-                or self._curves_adjusted_for_personalization.get((metric, label), {})
-            ).values()
-        )
-
-    def _get_successful_run_curves(self, metric: str, label: str) -> dict[int, MetricSeries]:
-        failed = {entry.seed for entry in self.failed if entry.label == label}
-        return {
-            seed: series
-            for seed, series in self._curves_adjusted_for_personalization.get((metric, label), {}).items()
-            if seed not in failed
-        }
+        curves = self._results.read_curves(metric, label, drawn=True)
+        return [curves[seed] for seed in self.seeds if seed in curves]
 
     @cached_property
     def curves_by_time_and_updates(self) -> list[TrainingBudgetCurves]:
@@ -301,11 +239,7 @@ class Comparison:
             if measure.better_direction is not None and not measure.is_mean_over_rounds
         ][:1]
         main = main if self.requested_target is None else [self.requested_target.metric]
-        return [
-            curves
-            for metric in main
-            for curves in build_budget_curves(metric, self.labels, self._get_successful_run_curves)
-        ]
+        return [curves for metric in main for curves in self._results.build_budget_curves(metric)]
 
     @cached_property
     def runs_missing_from_database(self) -> list[ComparedRun]:
@@ -313,14 +247,10 @@ class Comparison:
 
         Their metrics are read from rounds.csv, which lacks round 0 and the estimates of bias and variance.
         """
-        with_round_zero = {
-            (label, seed)
-            for (_, label), by_seed in self._stored_metric_curves.items()
-            for seed, (rounds, _) in by_seed.items()
-            if rounds[0] == 0
-        }
+        curves = self._results.runs.read_curves(MAIN_METRICS)
+        with_round_zero = {run for (run, _), (rounds, _) in curves.items() if rounds[0] == 0}
         trained = (entry for entry in self.entries if entry.outcome.summary.get("rounds"))
-        return [entry for entry in trained if (entry.label, entry.seed) not in with_round_zero]
+        return [entry for entry in trained if entry.outcome.summary.get("run") not in with_round_zero]
 
     @cached_property
     def measures(self) -> list[ComparisonMetric]:
@@ -328,33 +258,18 @@ class Comparison:
 
         Each entry also says whether a run is scored by the metric's final value or by its mean over all rounds.
         """
-        reported = {metric for metric, _ in self._curves_adjusted_for_personalization}
-        return [measure for measure in self._metrics_eligible_for_comparison if measure.metric in reported]
-
-    @cached_property
-    def _metrics_eligible_for_comparison(self) -> list[ComparisonMetric]:
-        """The names and definitions of the metrics on which strategies may be compared, in display order.
-
-        The list can include metrics that no run has recorded.
-        """
-        # The order is: metrics of the personalized models, accuracy, metrics from the scenario's `task:` section,
-        # metrics that the user requested, and the other default metrics.
-        task_metrics = select_task_metrics(name for entry in self.entries for name in entry.outcome.final)
-        extra = [
-            name for name in self.extra_metrics if name not in {*task_metrics, *(m.name for m in DEFAULT_MEASURES)}
-        ]
-        named = [
-            ComparisonMetric(name, name, name.partition(".")[0] in AVERAGED_METRICS) for name in (*task_metrics, *extra)
-        ]
-        measures = {measure.metric: measure for measure in (*DEFAULT_MEASURES[:1], *named, *DEFAULT_MEASURES[1:])}
-        return [measures[metric] for metric in sort_personal_metrics_first(measures)]
+        measures = []
+        for metric in self._results.list_table_metrics(self.extra_metrics):
+            declaration = self._results.runs.define(metric)
+            name = metric.removesuffix(".this") if is_shown(declaration, "table") else metric
+            picklable = replace(declaration, of=None)
+            measures.append(ComparisonMetric(name, metric, declaration.over_rounds == "mean", picklable))
+        return measures
 
     def values(self, measure: ComparisonMetric, label: str) -> list[float]:
         """Return a strategy's final or mean value of a metric for each seed. The value is NaN if the run failed."""
-        series = self._get_successful_run_curves(measure.metric, label)
-        return [
-            self._compute_final_or_mean_metric(measure, *series[seed]) if seed in series else nan for seed in self.seeds
-        ]
+        by_seed = self._results.read_values(measure.metric, label, measure.reduction)
+        return [by_seed.get(seed, nan) for seed in self.seeds]
 
     def get_metric_values_at_round(self, metric: str, label: str, at: int | Literal["best"]) -> list[float]:
         """Return a strategy's value of a metric in one round, or its best value in any round, for each seed.
@@ -362,30 +277,19 @@ class Comparison:
         The value is NaN for a run that failed or was not evaluated in that round.
         """
         by_seed = dict.fromkeys(self.seeds, nan)
-        for seed, (rounds, values) in self._get_successful_run_curves(metric, label).items():
+        for seed, (rounds, values) in self._results.read_curves(metric, label).items():
             selected = values[(rounds > 0 if at == "best" else rounds == at) & np.isfinite(values)]
             if len(selected):
                 by_seed[seed] = float(selected.max() if at == "best" and higher_is_better(metric) else selected.min())
         return list(by_seed.values())
-
-    def _compute_final_or_mean_metric(self, measure: ComparisonMetric, rounds: Any, values: Any) -> float:
-        if measure.name == "objective_tv":
-            return float(values[-1])  # This metric is cumulative, so its last value covers the whole run.
-        trained = values[rounds > 0]  # Round 0 is the untrained model.
-        selected = trained if measure.is_mean_over_rounds else trained[-self.last :]
-        return float(np.mean(selected)) if len(selected) else nan
 
     def count_evaluations_in_final_mean(self, measure: ComparisonMetric) -> int:
         """Return the number of evaluations at the end of a run that are averaged to give a metric's final value.
 
         The user sets this number with the option `last`. The result is smaller if a run has fewer evaluations.
         """
-        completed = (
-            (self._curves_adjusted_for_personalization.get((measure.metric, e.label), {}), e)
-            for e in self.entries
-            if not e.outcome.exit_code
-        )
-        return min([self.last, *(int((by_seed[e.seed][0] > 0).sum()) for by_seed, e in completed if e.seed in by_seed)])
+        curves = (curve for label in self.labels for curve in self._results.read_curves(measure.metric, label).values())
+        return min([self.last, *(int((rounds > 0).sum()) for rounds, _ in curves)])
 
     @cached_property
     def summaries(self) -> dict[str, dict[str, StrategyMetricSummary]]:
@@ -396,17 +300,11 @@ class Comparison:
         """
         by_measure = {}
         for measure in self.measures:
-            values = {label: self.values(measure, label) for label in self.labels}
-            others = [label for label in self.labels if label != self.baseline]
-            differences = {label: paired_difference(values[label], values[self.baseline]) for label in others}
-            adjusted = dict(
-                zip(others, adjust_p_values_by_holm([differences[label].p_value for label in others]), strict=True)
-            )
+            values = {label: dict(enumerate(self.values(measure, label))) for label in self.labels}
+            paired = Paired(values, self.baseline)
             by_measure[measure.name] = {
-                label: StrategyMetricSummary(
-                    compute_t_confidence_interval(values[label]), differences.get(label), adjusted.get(label, nan)
-                )
-                for label in self.labels
+                label: StrategyMetricSummary(interval, paired.differences.get(label), paired.p_holm.get(label, nan))
+                for label, interval in paired.intervals.items()
             }
         return by_measure
 
@@ -422,7 +320,7 @@ class Comparison:
         if self.requested_target is not None:
             return self.requested_target
         for measure in self.measures:
-            if measure.is_mean_over_rounds or measure.name == "objective_tv" or measure.better_direction is None:
+            if measure.reduction != "final" or measure.better_direction is None:
                 continue
             final_means = [summary.interval.mean for summary in self.summaries[measure.name].values()]
             final_means = [value for value in final_means if np.isfinite(value)]
@@ -448,14 +346,17 @@ class Comparison:
         if self.target is None:
             return {}
         higher, metric = higher_is_better(self.target.metric), self.target.metric
-        measured = (runs for (name, _), runs in self._curves_adjusted_for_personalization.items() if name == metric)
-        horizon = max((int(rounds[-1]) for runs in measured for rounds, _ in runs.values()), default=0)
+        curves = {
+            label: {run.seed: curve for run in runs if (curve := self._results.read_curve(run, metric))}
+            for label, runs in self._results.groups.items()
+        }
+        horizon = max((int(rounds[-1]) for runs in curves.values() for rounds, _ in runs.values()), default=0)
         ended_early = {
             (e.label, e.seed) for e in self.entries if e.outcome.exit_code or e.outcome.summary.get("gave_up")
         }
         by_label: dict[str, list[RoundsToTarget]] = {}
         for label in self.labels:
-            series = self._curves_adjusted_for_personalization.get((metric, label), {})
+            series: Mapping[int, tuple[Any, Any]] = curves[label]
             for seed in self.seeds:
                 first_round = rounds_to_target(*series.get(seed, ((), ())), self.target.value, higher_is_better=higher)
                 is_cut_short = first_round.censored and ((label, seed) in ended_early or seed not in series)
@@ -512,14 +413,7 @@ class Comparison:
         A curve has at most `max_points` points. `band` is `ci`, `sd`, `range` or `none`. The bands are clipped
         to the range of the metric.
         """
-        bounds = get_metric_bounds(metric)
-        bands = {
-            label: compute_confidence_band(self.series(metric, label), max_points=max_points, kind=band).clip_to_range(
-                *bounds
-            )
-            for label in self.labels
-        }
-        return {label: curve for label, curve in bands.items() if len(curve.rounds)}
+        return self._results.compute_bands(metric, band, max_points)
 
     @cached_property
     def panels(self) -> list[MetricSubplot | ForestPlot]:
@@ -548,21 +442,7 @@ class Comparison:
             }
             bytes_panel = plot_against_bytes_sent(panels[0], sent) if isinstance(panels[0], MetricSubplot) else None
             panels += [] if bytes_panel is None else [bytes_panel]
-        summaries = {label: [e.outcome.summary for e in self.entries if e.label == label] for label in self.labels}
-        staleness = build_staleness_panels(summaries)
-        return [
-            *add_time_and_update_count_plots(
-                panels, self.curves_by_time_and_updates, self._get_successful_run_curves, self.labels
-            ),
-            *staleness,
-            *self._build_client_score_plots(),
-            *build_tenth_plots(summaries),
-        ]
-
-    def _build_client_score_plots(self) -> list[MetricSubplot]:
-        completed = [entry for entry in self.entries if not entry.outcome.exit_code]
-        runs = {label: [entry.outcome for entry in completed if entry.label == label] for label in self.labels}
-        return build_client_score_plots({label: read_final_client_scores(results) for label, results in runs.items()})
+        return self._results.add_feature_panels(panels, self.curves_by_time_and_updates)
 
     def plot(self) -> Figure:
         """Return a matplotlib figure of each strategy's learning curves and paired differences to the baseline."""
@@ -639,6 +519,12 @@ class Comparison:
         saved = compute_extra_rounds_to_target
 
 
+def _describe_compared_run(entry: ComparedRun) -> RunRow:
+    outcome = entry.outcome
+    row = describe_run(outcome.folder, {"run": f"{entry.label}, seed {entry.seed}", **outcome.summary})
+    return replace(row, seed=entry.seed, status="failed" if outcome.exit_code else "completed")
+
+
 def _build_confidence_interval_columns(name: str, interval: ConfidenceInterval) -> dict[str, float]:
     return {name: interval.mean, f"{name}_low": interval.low, f"{name}_high": interval.high}
 
@@ -647,6 +533,7 @@ def build_comparison_tables(comparison: Comparison) -> list[TextTable]:
     """Return the text tables of a strategy comparison: tuning results, each metric, and the rounds to the target."""
     result = [] if comparison.tuning is None else [comparison.tuning.as_table()]
     result += [_build_metric_table(comparison, k) for k in range(len(comparison.measures))]
+    result += comparison._results.build_feature_tables()
     result += [] if comparison.target is None else [_build_rounds_to_target_table(comparison)]
     return result + [table for _, table in list_time_and_update_count_tables(comparison)]
 
@@ -679,7 +566,11 @@ def _build_metric_table(comparison: Comparison, index: int) -> TextTable:
     final_note = build_final_values_caption(comparison.last, comparison.count_evaluations_in_final_mean(measure))
     mean_note = "mean over probes" if measure.metric.startswith("probe") else "mean over rounds"
     period = (
-        "the whole run" if measure.name == "objective_tv" else mean_note if measure.is_mean_over_rounds else final_note
+        "the whole run"
+        if measure.reduction == "cumulative"
+        else mean_note
+        if measure.is_mean_over_rounds
+        else final_note
     )
     rows = []
     summaries, seeds = comparison.summaries[measure.name], len(comparison.seeds)

@@ -100,11 +100,13 @@ def compute_confidence_band(
     level: float = CONFIDENCE_LEVEL,
     is_finished: bool = True,
     kind: str = "ci",
+    keep_last: bool = False,
 ) -> ConfidenceBand:
     """Return the mean curve and its confidence band, given one (rounds, values) pair of arrays per seed.
 
     The curve is downsampled to `max_points` points if that is given. Non-finite values are ignored, and rounds without
     any value are dropped. A run that stopped early keeps its last value in later rounds, unless `is_finished` is False.
+    With `keep_last`, downsampling leaves the last point as it is.
 
     >>> one = (np.array([0, 1]), np.array([1.0, 1.0]))
     >>> found = compute_confidence_band([one, (np.array([0, 1]), np.array([3.0, 1.0]))])
@@ -112,9 +114,11 @@ def compute_confidence_band(
     ([2.0, 1.0], [14.706, 1.0])
     """
     rounds, values = align_curves_by_round(series, is_finished=is_finished)
-    middles, values = (
-        downsample_by_mean(rounds, values, max_points) if max_points else (rounds.astype(np.float64), values)
-    )
+    if keep_last and max_points and len(rounds) > max_points:
+        middles, means = downsample_by_mean(rounds[:-1], values[:, :-1], max_points - 1)
+        middles, values = np.append(middles, rounds[-1]), np.hstack([means, values[:, -1:]])
+    else:
+        middles, values = downsample_by_mean(rounds, values, max_points or len(rounds))
     finite = np.isfinite(values)
     count = finite.sum(axis=0)
     middles, values, finite, count = (array[..., count > 0] for array in (middles, values, finite, count))

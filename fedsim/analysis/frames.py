@@ -10,7 +10,6 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.run_grouping import RunGroupingMetadata
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
 from fedsim.plugins.typo_suggestions import did_you_mean
@@ -154,10 +153,20 @@ def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -
     import pandas as pd
 
     by_store: dict[str, dict[str, Path]] = {}
+    frames = []
     for result in runs:
+        if result.curves is not None:
+            about = [result.summary.get(name) for name in COLUMNS[:4]]
+            wanted = sorted(name for name in result.curves if metrics is None or name in metrics)
+            rows = [
+                (*about, round, name, value)
+                for name in wanted
+                for round, value in zip(*result.curves[name], strict=True)
+            ]
+            frames.append(pd.DataFrame(rows, columns=list(COLUMNS)))
+            continue
         address = find_database_with_all_metrics(result.folder, result.summary) or ""
         by_store.setdefault(address, {})[str(result.summary["run"])] = result.folder
-    frames = []
     for store, folders in by_store.items():
         stored_ids: list[str] = []
         with suppress(ScenarioError):  # The store may have been removed or replaced.
@@ -263,11 +272,6 @@ def _open_results_database(store: str | Path | URL, writes: bool) -> Store:
         raise ScenarioError(
             f"{address}: cannot be {'written' if writes else 'read'} as a database: {reason}"
         ) from error
-
-
-def describe_stored_run(row: RunRow, name: str) -> RunGroupingMetadata:
-    """Convert a run's database row to a `RunGroupingMetadata`, the form used to group runs by scenario."""
-    return RunGroupingMetadata(row.run, name, row.strategy, row.seed, row.scenario, row.status, row.started)
 
 
 def select_runs(rows: Sequence[RunRow], arguments: Sequence[str], *, match_moved_folders: bool = True) -> list[RunRow]:

@@ -13,7 +13,8 @@ from matplotlib.figure import Figure
 from fedsim.analysis.confidence_bands import compute_confidence_band
 from fedsim.analysis.figures import ForestPlot, MetricSubplot, draw_panel_grid
 from fedsim.analysis.tables import TextTable, make_html_scrollable
-from fedsim.metrics.registry import MAIN_METRICS, format_unit, get_display_name, get_metric_bounds, select_task_metrics
+from fedsim.metrics.declarations import select_metrics
+from fedsim.metrics.registry import MAIN_METRICS, format_unit, get_display_name, get_metric_bounds
 from fedsim.system.plot_style import STYLE
 from fedsim.system.terminal import escape_control_characters
 
@@ -47,7 +48,7 @@ def plot(title: str, panels: Sequence[MetricSubplot | ForestPlot]) -> Figure:
 def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
     """Return a matplotlib figure of one run's test metrics and training loss over the rounds."""
     reported = set(rounds["metric"])
-    named = select_task_metrics(name for name in summary.get("final", {}) if name != "round")
+    named = select_metrics(summary.get("final", {}), "table")
     panels: list[MetricSubplot | ForestPlot] = []
     for metric in dict.fromkeys([*MAIN_METRICS, *named, "train_loss"]):
         if metric not in reported:

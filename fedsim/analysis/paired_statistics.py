@@ -10,8 +10,9 @@ A non-finite value marks a run that failed or diverged, and is ignored. `count` 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from math import ceil, comb, nan, sqrt
 
 import numpy as np
@@ -127,6 +128,54 @@ def adjust_p_values_by_holm(p_values: Sequence[float]) -> list[float]:
         largest = max(largest, min(1.0, (len(order) - rank) * p_values[k]))  # Keep the values monotonic.
         adjusted[k] = largest
     return adjusted
+
+
+@dataclass(frozen=True)
+class Paired:
+    """One number per run, by label and seed, with each label's mean and its paired difference to the baseline.
+
+    >>> paired = Paired({"a": {1: 10.0, 2: 20.0, 3: 5.0}, "b": {1: 11.0, 2: 23.0}}, baseline="a")
+    >>> paired.intervals["b"].mean, paired.differences["b"].mean
+    (17.0, 2.0)
+    """
+
+    values: Mapping[str, Mapping[int, float]]
+    baseline: str
+
+    @cached_property
+    def intervals(self) -> dict[str, ConfidenceInterval]:
+        """Each label's mean over its seeds."""
+        return {label: compute_t_confidence_interval([*seeds.values()]) for label, seeds in self.values.items()}
+
+    @cached_property
+    def differences(self) -> dict[str, PairedDifference]:
+        """Each other label's difference to the baseline, over the seeds that both have."""
+        return {
+            label: self._subtract_baseline(label, [seed for seed in seeds if seed in self.values[self.baseline]])
+            for label, seeds in self.values.items()
+            if label != self.baseline
+        }
+
+    @cached_property
+    def p_holm(self) -> dict[str, float]:
+        """The p-values of the differences after Holm's correction."""
+        adjusted = adjust_p_values_by_holm([difference.p_value for difference in self.differences.values()])
+        return dict(zip(self.differences, adjusted, strict=True))
+
+    def _subtract_baseline(self, label: str, seeds: Sequence[int]) -> PairedDifference:
+        own, baseline = ([self.values[name][seed] for seed in seeds] for name in (label, self.baseline))
+        return paired_difference(own, baseline)
+
+
+@dataclass(frozen=True)
+class PairedRounds(Paired):
+    """Paired rounds to a target, whose differences allow for the gaps between evaluations."""
+
+    reached: Mapping[str, Mapping[int, RoundsToTarget]]
+
+    def _subtract_baseline(self, label: str, seeds: Sequence[int]) -> PairedDifference:
+        own, baseline = ([self.reached[name][seed] for seed in seeds] for name in (label, self.baseline))
+        return compute_extra_rounds_to_target(own, baseline)
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -14,9 +13,6 @@ from sqlalchemy import func, select
 
 from fedsim.analysis.confidence_bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
 from fedsim.analysis.figures import MetricSubplot
-from fedsim.analysis.frames import find_database_with_all_metrics, open_database_for_reading
-from fedsim.analysis.run_result import RunResult
-from fedsim.core import ScenarioError
 from fedsim.metrics.client_scores import (
     CLIENTS,
     ON_TRAINING_EXAMPLES,
@@ -38,37 +34,11 @@ CurvePoints = tuple[Rounds, Vector, Vector]
 """One run's curve as three arrays: an integer id for each point, by which seeds are matched, and the x and y values."""
 
 
-def get_global_model_metric(metric: str) -> str:
-    """Return the name of the global model's metric that corresponds to a metric of the personalized models.
-
-    A comparison uses it for runs that have no personalized models.
-
-    >>> get_global_model_metric("personal_accuracy_mean"), get_global_model_metric("test_loss")
-    ('client_accuracy_mean', 'test_loss')
-    """
-    return f"client_{metric.removeprefix('personal_')}" if metric.startswith("personal_") else metric
-
-
-def evaluates_partly_untrained_model(metric: str, summary: Mapping[str, object]) -> bool:
-    """Return whether a metric is meaningless because it evaluates a global model that is partly untrained.
-
-    This happens with personalization, when some layers stay on the clients and are never aggregated.
-    """
-    evaluation = summary.get("judged")
-    incomplete = isinstance(evaluation, Mapping) and evaluation.get("global_model") == "incomplete"
-    return incomplete and metric.startswith(("test_", "client_"))
-
-
 def note_training_examples(metric: str, summaries: Iterable[Mapping[str, Any]]) -> str:
     """Return a suffix for the title of a per-client metric if a run measured it on training examples, or else ""."""
     on_training = any((summary.get("judged") or {}).get("on") == ON_TRAINING_EXAMPLES for summary in summaries)
     is_per_client = _PER_CLIENT_METRIC.match(metric) and metric != "client_updates"
     return ", on training examples" if on_training and is_per_client else ""
-
-
-def sort_personal_metrics_first(metrics: Iterable[str]) -> list[str]:
-    """Sort the metrics `personal_*_mean` first, because they are the main result of a personalized run."""
-    return sorted(metrics, key=lambda name: not (name.startswith("personal_") and name.endswith("_mean")))
 
 
 def read_client_scores(store: Store, run: str) -> tuple[int, ClientScores] | None:
@@ -83,17 +53,6 @@ def read_client_scores(store: Store, run: str) -> tuple[int, ClientScores] | Non
     vectors = {name: array_from_bytes(dtype, json.loads(shape), data) for name, dtype, shape, data in rows}
     scores = ClientScores.from_named_arrays(vectors)
     return None if scores is None else (int(last), scores)
-
-
-def read_final_client_scores(runs: Sequence[RunResult]) -> list[ClientScores]:
-    """Return the last per-client evaluation of each run that has one, as read from the results database."""
-    evaluations = []
-    for run in runs:
-        address = find_database_with_all_metrics(run.folder, run.summary) if "judged" in run.summary else None
-        if address is not None:
-            with suppress(ScenarioError), open_database_for_reading(address) as store:  # The database may be gone.
-                evaluations.append(read_client_scores(store, str(run.summary["run"])))
-    return [scores for _, scores in filter(None, evaluations)]
 
 
 def _compute_score_percentiles(scores: ClientScores, kind: str) -> CurvePoints | None:

@@ -1,4 +1,4 @@
-"""Group runs that differ only in the seed, and label each group by the settings that distinguish it."""
+"""Read the settings of stored runs, and label runs by the settings that distinguish them."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from itertools import islice
-from typing import Protocol
+from typing import TYPE_CHECKING
 
-from fedsim.analysis.run_result import SUCCESS_STATUSES
+if TYPE_CHECKING:
+    from fedsim.store.database import RunRow
 
 IGNORED_SECTIONS = frozenset(
     {
@@ -39,75 +40,6 @@ SECTION_PATTERN = re.compile(r"^[a-z0-9_]+:.*\n(?:(?: .*)?\n)*", re.MULTILINE)
 MAX_CACHED_LENGTH = 20_000
 MAX_KEY_LENGTH = 200
 """The limits above bound the cost of parsing, because the service accepts scenario texts from untrusted senders."""
-
-
-@dataclass(frozen=True)
-class RunGroupingMetadata:
-    """A run's metadata, used to group the runs that repeat one experiment with different seeds.
-
-    `scenario` is YAML text, and `started` is a Unix time.
-    """
-
-    run: str
-    name: str
-    strategy: str
-    seed: int
-    scenario: str = ""
-    status: str = "completed"
-    started: float = 0.0
-
-
-class _RunIdNameAndScenario(Protocol):
-    """A run's id, name and scenario text: the fields needed to distinguish runs with the same name."""
-
-    @property
-    def run(self) -> str: ...
-    @property
-    def name(self) -> str: ...
-    @property
-    def scenario(self) -> str: ...
-
-
-@dataclass(frozen=True)
-class SameScenarioRunGroup:
-    """Runs that have the same scenario and differ only in the seed, with a label for plots and tables."""
-
-    label: str
-    runs: tuple[RunGroupingMetadata, ...]
-
-    @cached_property
-    def successful_run_ids(self) -> dict[int, str]:
-        """The id of a scenario's latest successful run for each seed. Earlier runs with the same seed are ignored."""
-        return _find_latest_run_per_seed(run for run in self.runs if run.status in SUCCESS_STATUSES)
-
-    @property
-    def run_id_by_seed(self) -> dict[int, str]:
-        """The id of the run to plot for each seed. Unsuccessful runs are used only if no run has succeeded."""
-        return self.successful_run_ids or _find_latest_run_per_seed(self.runs)
-
-    @property
-    def excluded_runs_note(self) -> str:
-        """Text that counts one scenario's runs that are left out of the statistics, such as "1 failed, 2 superseded".
-
-        A run is superseded if a later run has the same seed. The text is empty if no run is left out.
-        """
-        excluded = [run for run in self.runs if run.run not in self.successful_run_ids.values()]
-        counts = Counter("superseded" if run.status in SUCCESS_STATUSES else run.status for run in excluded)
-        return ", ".join(f"{count} {status}" for status, count in counts.items())
-
-
-def _find_latest_run_per_seed(runs: Iterable[RunGroupingMetadata]) -> dict[int, str]:
-    """Return the id of the most recently started run of each seed, in order of the seeds' first appearance."""
-    latest: dict[int, RunGroupingMetadata] = {}
-    for run in runs:
-        if run.seed not in latest or run.started > latest[run.seed].started:
-            latest[run.seed] = run
-    return {seed: run.run for seed, run in latest.items()}
-
-
-def describe_excluded_runs(groups: Iterable[SameScenarioRunGroup]) -> str:
-    """Return a note on the failed, unfinished or repeated runs that the statistics omit, or an empty string."""
-    return "; ".join(f"{group.label}: {group.excluded_runs_note}" for group in groups if group.excluded_runs_note)
 
 
 def flatten_yaml(scenario: str) -> dict[str, str]:
@@ -187,36 +119,6 @@ class _YamlNestingLevel:
         return f"{self.path}.{key}" if self.path else key
 
 
-def group_runs_by_scenario(runs: Sequence[RunGroupingMetadata]) -> list[SameScenarioRunGroup]:
-    """Group runs that differ only in the seed. Each group is labeled with the settings that distinguish it.
-
-    >>> text = "strategy: {{name: fedstale, beta: {}}}"
-    >>> made = [RunGroupingMetadata(f"r{k}", "x", "fedstale", k % 2, text.format(k // 2)) for k in range(4)]
-    >>> [(group.label, sorted(group.run_id_by_seed)) for group in group_runs_by_scenario(made)]
-    [('beta=0', [0, 1]), ('beta=1', [0, 1])]
-    """
-    groups: dict[str | frozenset[tuple[str, str]], list[RunGroupingMetadata]] = {}
-    for run in runs:
-        text = SECTION_PATTERN.sub(
-            lambda match: "" if match[0].partition(":")[0] in IGNORED_SECTIONS else match[0], run.scenario
-        )
-        # A long scenario is only partly parsed, so compare its text.
-        key = text if len(text) > MAX_CACHED_LENGTH else frozenset(_get_settings_shared_across_seeds(run).items())
-        groups.setdefault(key, []).append(run)
-    labels = _build_run_group_labels(
-        [_get_settings_shared_across_seeds(members[0]) for members in groups.values()], list(groups.values())
-    )
-    return [SameScenarioRunGroup(label, tuple(members)) for label, members in zip(labels, groups.values(), strict=True)]
-
-
-def _get_settings_shared_across_seeds(run: RunGroupingMetadata) -> dict[str, str]:
-    """Return the settings that must be equal for runs to count as repeats of one experiment with different seeds.
-
-    A run without a stored scenario is identified by its name and strategy.
-    """
-    return _select_settings_to_compare(run.scenario) or {"name": run.name, "strategy.name": run.strategy}
-
-
 def _select_settings_to_compare(scenario: str) -> dict[str, str]:
     return {
         key: value
@@ -240,15 +142,8 @@ def find_common_scenario_name(names: Iterable[str]) -> str:
     return common.pop() if len(common) == 1 else ""
 
 
-def find_distinguishing_settings(runs: Sequence[_RunIdNameAndScenario]) -> dict[str, str]:
-    """Return, by run id, the settings that distinguish a run from others of the same name, except strategy and seed.
-
-    >>> text = "{{strategy: {{name: fedstale, beta: {}}}, seed: {}, rounds: 5}}"
-    >>> find_distinguishing_settings(
-    ...     [RunGroupingMetadata(f"r{k}", "x", "fedstale", k, text.format(k / 10, k)) for k in range(2)]
-    ... )
-    {'r0': 'beta=0.0', 'r1': 'beta=0.1'}
-    """
+def find_distinguishing_settings(runs: Sequence[RunRow]) -> dict[str, str]:
+    """Return by run id the settings, except strategy and seed, that set a run apart from others of its name."""
     named: dict[str, dict[str, dict[str, str]]] = {}
     count = Counter(description.name for description in runs)
     for description in runs:
@@ -280,25 +175,23 @@ def _describe_differing_settings(members: Mapping[str, Mapping[str, str]]) -> di
     return descriptions
 
 
-def _build_run_group_labels(
-    settings: Sequence[Mapping[str, str]], members: Sequence[Sequence[RunGroupingMetadata]]
-) -> list[str]:
-    names = [{runs.name for runs in group} for group in members]
+def label_groups(members: Sequence[Sequence[RunRow]], prefix: str = "") -> list[str]:
+    """Label groups of repeats by their names without `prefix`, or else by the settings that distinguish them."""
+    names = [{run.name.removeprefix(prefix) for run in group} for group in members]
     if all(len(group) == 1 for group in names) and len(set().union(*names)) == len(names) > 1:
         return [next(iter(group)) for group in names]
+    settings = [
+        _select_settings_to_compare(run.scenario)
+        or {"name": run.name.removeprefix(prefix), "strategy.name": run.strategy}
+        for run, *_ in members
+    ]
     keys = list(dict.fromkeys(key for group in settings for key in group))
     differing = [key for key in keys if len({group.get(key) for group in settings}) > 1]
     differing.sort(key=lambda key: (key != "strategy.name", not key.startswith("strategy."), key))
     short_keys = [key.rpartition(".")[2] for key in differing]
     labels = []
     for group, runs in zip(settings, members, strict=True):
-        parts = (
-            []
-            if "strategy.name" in differing and "strategy.name" in group
-            else [runs[0].strategy]
-            if not differing
-            else []
-        )
+        parts = []
         for key, short in zip(differing, short_keys, strict=True):
             if key in group and group[key] not in ("null", ""):
                 shown = short if short_keys.count(short) == 1 else key

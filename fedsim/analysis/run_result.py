@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -34,6 +34,8 @@ class RunResult:
     was_reused: bool = False
     rerun_reason: str = ""
     """Why an earlier result was not reused, for example a changed input file. Empty if there was no such result."""
+    curves: Mapping[str, tuple[Sequence[int], Sequence[float]]] | None = field(default=None, repr=False)
+    """The (rounds, values) by metric of a recorded run that has neither a folder nor a database."""
 
     @property
     def final(self) -> Mapping[str, float]:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import MISSING, dataclass, fields
-from functools import cache, cached_property
+from functools import cache, cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -19,12 +19,15 @@ import numpy as np
 
 from fedsim.analysis.curve_styles import assign_styles
 from fedsim.analysis.frames import find_database_with_all_metrics, open_database_for_reading, read_rounds_csv
-from fedsim.analysis.run_grouping import IGNORED_SECTIONS, SameScenarioRunGroup, flatten_yaml
+from fedsim.analysis.run_grouping import IGNORED_SECTIONS, MAX_CACHED_LENGTH, SECTION_PATTERN, flatten_yaml
 from fedsim.analysis.run_result import SUCCESS_STATUSES
 from fedsim.analysis.study_plan import PlanEntry, read_plan
 from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
-from fedsim.metrics.registry import MAIN_METRICS, get_metric_definition, get_metric_or_placeholder
+from fedsim.metrics.client_scores import SHARED_TEST_SET
+from fedsim.metrics.declarations import read_declaration
+from fedsim.metrics.metric import Metric
+from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_definition, get_metric_or_placeholder
 from fedsim.plugins.typo_suggestions import did_you_mean
 from fedsim.scenario import Scenario
 from fedsim.scenario.config_types import list_config_classes
@@ -62,6 +65,7 @@ def _list_later_defaults() -> frozenset[tuple[str, str]]:
     return frozenset(pair for flat in defaults for pair in flat.items())
 
 
+@lru_cache(maxsize=10_000)
 def _is_later_default(key: str, value: str) -> bool:
     names = key.split(".")
     return any((".".join(names[start:]), value) in _list_later_defaults() for start in range(len(names)))
@@ -89,6 +93,33 @@ class RecordedRun:
         """Return a mapping in the run's summary. Summaries that were sent to a service can have any form."""
         section = self.row.summary.get(key) if isinstance(self.row.summary, Mapping) else None
         return section if isinstance(section, Mapping) else {}
+
+    @property
+    def client_evaluation(self) -> Mapping[str, Any]:
+        """How the run evaluated single clients."""
+        return self.get_summary_section("judged")
+
+    def choose_metric(self, metric: str, *, any_data: bool = False) -> str | None:
+        """Return the recorded metric that represents `metric`, or None if the run has no meaningful value of it.
+
+        Without personal models, each client uses the global model. If that model is partly untrained, the clients' own
+        models stand in for it on the shared test set. A view that marks stand-ins passes `any_data`, to get those on
+        the clients' own test data too.
+        """
+        if self.get_summary_section("privacy").get("withheld") and "privacy" in get_metric_or_placeholder(metric).when:
+            return None  # The epsilons of earlier rounds do not hold for the run.
+        if self.client_evaluation.get("global_model") != "incomplete":
+            final, shared = self.get_summary_section("final"), get_global_model_metric(metric)
+            return shared if metric not in final and shared in final else metric
+        data = self.client_evaluation.get("on")
+        if read_declaration(metric, [self.row.summary]).model != "global":
+            is_stand_in = data == SHARED_TEST_SET and metric.startswith("personal_")
+            return None if is_stand_in and not any_data else metric
+        if metric.startswith("test_") and (data == SHARED_TEST_SET or (any_data and "training" not in str(data))):
+            return f"personal_{metric.removeprefix('test_')}_mean"
+        if metric.startswith("client_") and any_data:
+            return f"personal_{metric.removeprefix('client_')}"
+        return None
 
     @cached_property
     def settings(self) -> dict[str, str]:
@@ -146,6 +177,17 @@ class RecordedRun:
         if f"{key}.0" in self.settings:
             return f"[{', '.join(value for name, value in self.settings.items() if name.startswith(f'{key}.'))}]"
         return None
+
+
+def get_global_model_metric(metric: str) -> str:
+    """Return the name of the global model's metric that corresponds to a metric of the personalized models.
+
+    A comparison uses it for runs that have no personalized models.
+
+    >>> get_global_model_metric("personal_accuracy_mean"), get_global_model_metric("test_loss")
+    ('client_accuracy_mean', 'test_loss')
+    """
+    return f"client_{metric.removeprefix('personal_')}" if metric.startswith("personal_") else metric
 
 
 def list_differing_keys(runs: Iterable[RecordedRun]) -> list[str]:
@@ -326,12 +368,21 @@ class RunSet:
             labels |= dict.fromkeys((run.row.run for run in runs), ", ".join([place[0], *details]))
         return labels
 
-    def name_groups(self, groups: Sequence[SameScenarioRunGroup]) -> dict[str, str]:
-        """Return a short label for each group of repeats, by its own label. A group keeps that if none is unique."""
-        labels = self.name_series()
-        short = {group.label: labels.get(group.runs[0].run, group.label) for group in groups}
-        uses = Counter(short.values())
-        return {label: text if uses[text] == 1 else label for label, text in short.items()}
+    def group_repeats(self) -> list[list[RecordedRun]]:
+        """Group the runs that differ only in the seed, in the order of the runs."""
+        groups: dict[Any, list[RecordedRun]] = {}
+        # A run has the hashes of its inputs only when it ends. Until then, it joins the runs with its settings.
+        finished = {
+            frozenset(pair for pair in signature if not pair[0].endswith(".sha256")): signature
+            for signature in dict.fromkeys(run.signature for run in self.runs if run.row.summary)
+        }
+        for run in self.runs:
+            signature = run.signature if run.row.summary else finished.get(run.signature, run.signature)
+            # A long scenario is only partly parsed, so its text must agree too.
+            sections = SECTION_PATTERN.findall(run.row.scenario) if len(run.row.scenario) > MAX_CACHED_LENGTH else ()
+            texts = (text for text in sections if text.partition(":")[0] not in IGNORED_SECTIONS)
+            groups.setdefault((signature, *texts), []).append(run)
+        return list(groups.values())
 
     def choose_styles(self, labels: Iterable[str]) -> dict[str, int]:
         """Return a curve style for each label. A method keeps the style that its study gave it."""
@@ -340,7 +391,8 @@ class RunSet:
         uses = Counter(planned.values())  # Two studies may have given one style to different methods.
         return assign_styles(labels, {label: style for label, style in planned.items() if uses[style] == 1})
 
-    def _open_databases(self) -> Iterator[tuple[Store | None, list[RecordedRun]]]:
+    def open_databases(self) -> Iterator[tuple[Store | None, list[RecordedRun]]]:
+        """Yield each database with its runs, and None with the runs that only have their rounds.csv."""
         by_address: dict[str | None, list[RecordedRun]] = {}
         for run in self.runs:
             address = None if self.store else find_database_with_all_metrics(Path(run.row.folder), run.row.summary)
@@ -359,7 +411,7 @@ class RunSet:
         """Return the (rounds, values) of at least these metrics, by (run id, metric)."""
         new = {*metrics} - self._read_metrics
         self._read_metrics |= new
-        for store, runs in self._open_databases() if new else ():
+        for store, runs in self.open_databases() if new else ():
             if store is not None:
                 self._curves |= read_metric_curves(store, {(run.row.run, name): -1 for run in runs for name in new})
                 continue
@@ -375,7 +427,7 @@ class RunSet:
     def metrics(self) -> list[str]:
         """The metrics that at least one run has."""
         names = set(self._final_metrics)
-        for store, runs in self._open_databases():
+        for store, runs in self.open_databases():
             for run in runs:
                 names.update(_read_csv(run) if store is None else list_metric_names(store, run.row.run))
         return sorted(names)
@@ -400,14 +452,22 @@ class RunSet:
                     return name
         raise ScenarioError(f"{option}: choose a metric; the runs have {', '.join(self.metrics) or 'none yet'}")
 
-    def find_direction(self, metric: str) -> str | None:
-        """Return whether "higher" or "lower" values are better. Runs record this for the metrics of their plugins."""
-        recorded = (run.get_summary_section("better").get(metric) for run in self.runs)
-        return next((b for b in recorded if b in ("higher", "lower")), get_metric_or_placeholder(metric).better)
+    def define(self, metric: str) -> Metric:
+        """Return a metric's declaration, also if only the runs know it."""
+        return read_declaration(metric, (run.row.summary for run in self.runs))
+
+    def get_title(self, metric: str) -> str:
+        """Return a metric's name for tables and figures."""
+        return get_display_name(metric, self.define(metric))
+
+    def add_curves(self, curves: Mapping[RunMetricKey, Series]) -> None:
+        """Add the curves of runs that have no files."""
+        self._curves |= curves
+        self.metrics = sorted({*self.metrics, *(metric for _, metric in curves)})
 
 
 def is_fraction(metric: str, values: Iterable[float]) -> bool:
-    """Return whether a metric can be given in percent. The metric of a plugin is judged by its values."""
+    """Return whether a metric can be given in percent. For the metric of a plugin, its values decide."""
     definition = get_metric_definition(metric)
     return not any(abs(value) > 1 for value in values) if definition is None else definition.most == 1
 

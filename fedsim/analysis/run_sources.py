@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.frames import choose_results_database, open_database_for_reading, select_runs
 from fedsim.analysis.run_grouping import flatten_yaml
@@ -86,8 +86,12 @@ def _read_run_folder(folder: Path) -> RunRow:
     exists = path.is_file()
     lines = path.read_text("utf-8", "replace").splitlines(keepends=True) if exists else []
     text = "".join(line for line in lines if not line.startswith("#"))
+    return describe_run(folder, summary, text, path.stat().st_mtime if exists else None)
+
+
+def describe_run(folder: Path, summary: dict[str, Any], text: str = "", started: float | None = None) -> RunRow:
+    """Describe a run as a database would, from its summary and its scenario's text."""
     known = summary or flatten_yaml(text)
-    started = path.stat().st_mtime if exists else 0.0
     seed = str(known.get("seed"))
     return RunRow(
         run=str(summary.get("run", folder)),
@@ -96,10 +100,10 @@ def _read_run_folder(folder: Path) -> RunRow:
         seed=int(seed) if seed.isdecimal() else 0,
         num_clients=summary.get("clients", 0),
         rounds=summary.get("rounds", 0),
-        status=summary.get("status", UNFINISHED if exists else MISSING),
+        status=summary.get("status", MISSING if started is None else UNFINISHED),
         round=summary.get("rounds", 0),
-        started=started,
-        updated=started,
+        started=started or 0.0,
+        updated=started or 0.0,
         ended=None,
         folder=str(folder),
         scenario=text,

@@ -21,7 +21,9 @@ from fedsim.analysis.curves.x_axis import (
     get_metric_for_axis,
 )
 from fedsim.analysis.figures import ForestPlot, MetricSubplot
-from fedsim.analysis.paired_statistics import adjust_p_values_by_holm, compute_t_confidence_interval, paired_difference
+from fedsim.analysis.paired_statistics import (
+    Paired,
+)
 from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval, format_number
 from fedsim.metrics.registry import (
     describe_if_higher_or_lower_is_better,
@@ -106,19 +108,13 @@ class TrainingBudgetCurves:
         self, title: str, baseline: str, measure: Callable[[Vector, Vector], float]
     ) -> TextTable:
         seeds = sorted({seed for runs in self.runs.values() for seed in runs})
-        values = {
-            label: [measure(*runs[seed]) if seed in runs else nan for seed in seeds]
-            for label, runs in self.runs.items()
-        }
-        others = {label: paired_difference(values[label], values[baseline]) for label in values if label != baseline}
-        adjusted = dict(
-            zip(others, adjust_p_values_by_holm([difference.p_value for difference in others.values()]), strict=True)
-        )
-        rows = []
-        for label, by_seed in values.items():
-            mean, cells = compute_t_confidence_interval(by_seed), ("baseline", "")
+        values = {label: {seed: measure(*runs[seed]) for seed in sorted(runs)} for label, runs in self.runs.items()}
+        paired, rows = Paired(values, baseline), []
+        for label, mean in paired.intervals.items():
+            cells = ("baseline", "")
             if label != baseline:
-                cells = format_difference_with_interval(others[label], ".4g"), format_number(adjusted[label], ".2g")
+                difference = format_difference_with_interval(paired.differences[label], ".4g")
+                cells = (difference, format_number(paired.p_holm[label], ".2g"))
             rows.append((label, format_mean_with_interval(mean), f"{mean.count}/{len(seeds)}", *cells))
         return TextTable(title, ("", "mean ± 95 %", "seeds", f"difference to {baseline}", "p (Holm)"), tuple(rows))
 

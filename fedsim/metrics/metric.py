@@ -7,7 +7,7 @@ A *tagged* metric is reported once per tag, as `<name>.<tag>`, for example `prob
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from functools import lru_cache, partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal
@@ -16,6 +16,14 @@ from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.task import TaskMetric
 
 MetricDirection = Literal["higher", "lower"]
+Output = Literal["progress", "terminal", "table", "chart"]
+Outputs = tuple[Output, ...]
+EvaluatedModel = Literal["global", "personal"]
+Reduction = Literal["final", "mean", "cumulative"]
+RESULT: Outputs = ("terminal", "table", "chart")
+DETAIL: Outputs = ("terminal", "chart")
+HEADLINE: Outputs = ("progress", *RESULT)
+CHART: Outputs = ("chart",)
 Fact = Literal[
     "server",
     "peers",
@@ -159,6 +167,13 @@ class Metric:
     title : the display name. The default is `name` with spaces for underscores.
     of : a function that computes the value from the state after a round (a `Round` object). It is None if the engine
         or the strategy reports the value.
+    shown_in : the outputs that show the metric without being asked: the "progress" line, a run's results in the
+        "terminal", a "table" in comparisons and reports, and a "chart" on the dashboard. By default, a custom metric
+        is in the last three, and a built-in one is in the terminal if an evaluation reports it.
+    model : the model that the metric scores, "global" or "personal". Tables and figures leave out the scores of a
+        global model that is partly untrained.
+    over_rounds : a run's number in a comparison: the "final" evaluations, the "mean" over the rounds, or the last
+        value of a "cumulative" metric, which `--last` does not average.
 
     Examples
     --------
@@ -178,6 +193,10 @@ class Metric:
     most: float = inf
     title: str = ""
     of: Callable[[Round], float] | None = None
+    _: KW_ONLY
+    shown_in: Outputs | None = None
+    model: EvaluatedModel | None = None
+    over_rounds: Reduction = "final"
 
     def __post_init__(self) -> None:
         # In release 0.1, the positional arguments after `meaning` were `column`, `tagged` and `reproducible`.
@@ -219,16 +238,13 @@ def define_multi_valued_metric(
     meaning: str,
     better: MetricDirection | None = None,
     when: Facts = (),
-    *,
-    signed: bool = False,
-    most: float = inf,
-    title: str = "",
+    **options: Any,
 ) -> Metric:
     """Define a metric that has several values per round, for example one value per strategy.
 
     Each value is reported under the metric's name plus a suffix, such as `probe_variance.fedvarp`.
     """
-    return Metric(name, unit, meaning, better, when, column=False, tagged=True, signed=signed, most=most, title=title)
+    return Metric(name, unit, meaning, better, when, column=False, tagged=True, **options)
 
 
 def define_test_metric(metric: TaskMetric) -> Metric:
@@ -241,6 +257,8 @@ def define_test_metric(metric: TaskMetric) -> Metric:
         ("task",),
         signed=metric.can_be_negative,
         most=metric.largest_possible_value,
+        shown_in=HEADLINE if metric.name == "accuracy" else RESULT,
+        model="global",
     )
 
 
@@ -258,9 +276,11 @@ def _define_client_summary_metrics(
         base_name, text = f"{prefix}_{name}", f"{name} of {model} on each client's own examples"
         title = title_format.format(name.replace("_", " "))
         define = partial(Metric, unit=unit, better=better, when=(fact,), signed=signed, most=most)
+        define = partial(define, shown_in=DETAIL, model="global" if fact == "own" else "personal")
         for key, statistic in CLIENT_STATISTICS.items():
             label = title if key == "mean" and fact != "own" else f"{title}, {STATISTIC_LABELS.get(key, key)}"
-            metric = define(f"{base_name}_{key}", meaning=f"{text}: {statistic}", title=label)
+            outputs = RESULT if key in ("mean", "worst_decile") else DETAIL
+            metric = define(f"{base_name}_{key}", meaning=f"{text}: {statistic}", title=label, shown_in=outputs)
             statistics.append(replace(metric, better="lower", signed=False) if key == "sd" else metric)
         when: Facts = ("deciles",) if fact == "own" else (fact, "deciles")
         subgroups += [
@@ -269,9 +289,9 @@ def _define_client_summary_metrics(
         for key in GROUPS_BY_MODEL_KIND[prefix]:
             when = (fact, "held_out") if key == "held_out" else (fact,)
             meaning = f"{text}: mean over the clients that {CLIENT_GROUPS[key]}"
-            subgroups.append(
-                define(f"{base_name}_{key}", meaning=meaning, when=when, title=f"{title}, {key.replace('_', ' ')}")
-            )
+            label = f"{title}, {key.replace('_', ' ')}"
+            outputs = RESULT if key == "held_out" else DETAIL
+            subgroups.append(define(f"{base_name}_{key}", meaning=meaning, when=when, title=label, shown_in=outputs))
         if fact != "own":
             meaning = f"{text}: mean over the clients that last took part 0, 1, 2-3, 4-7, ... rounds ago (the tag)"
             subgroups.append(
@@ -302,13 +322,14 @@ def define_per_cluster_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
         (f"cluster_{name}", f"{name} of each cluster's model on the test set", f"test {label} of each cluster's model"),
         (f"cluster_client_{name}", client_meaning, f"{label} of each cluster's clients"),
     )
-    bounds: Any = {"signed": metric.can_be_negative, "most": metric.largest_possible_value}
+    options: Any = {"signed": metric.can_be_negative, "most": metric.largest_possible_value}
+    options |= {"shown_in": DETAIL, "model": "global"}
     return tuple(
-        define_multi_valued_metric(metric_name, metric.unit, text, metric.better, CLUSTERS, **bounds, title=title)
+        define_multi_valued_metric(metric_name, metric.unit, text, metric.better, CLUSTERS, **options, title=title)
         for metric_name, text, title in variants
     )
 
 
-def define_timing_metric(name: str, meaning: str, *, column: bool = True, when: Facts = ()) -> Metric:
+def define_timing_metric(name: str, meaning: str, **options: Any) -> Metric:
     """Define a metric that measures wall-clock time in seconds."""
-    return Metric(name, "s", meaning, when=when, column=column, reproducible=False)
+    return Metric(name, "s", meaning, reproducible=False, **options)

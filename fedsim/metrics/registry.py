@@ -7,12 +7,16 @@ from collections.abc import Iterable, Set
 from importlib import import_module
 from math import inf
 from pkgutil import iter_modules
+from typing import get_args
 
 from fedsim.metrics import measured
 from fedsim.metrics.measured import SUBJECTS
 from fedsim.metrics.metric import (
+    EvaluatedModel,
     Fact,
     Metric,
+    Output,
+    Reduction,
     define_per_client_metrics,
     define_per_cluster_metrics,
     define_test_metric,
@@ -27,7 +31,6 @@ _reported_by_plugins: set[str] = set()
 """The names that user code has returned without registering them."""
 _built_in: set[str] = set()
 
-_PER_CLIENT_PREFIXES = ("client_", "personal_", "last_seen_")
 _TASK_METRIC_NAME = re.compile(
     r"test_(.+)|cluster_(?:client_)?(.+)|(?:client|personal|last_seen)_(.+?)_"
     r"(?:mean|sd|q10|q50|q90|worst_decile|p[0-9]+|seen|never_seen|held_out|absent)"
@@ -36,8 +39,6 @@ _TASK_METRIC_NAME = re.compile(
 
 MAIN_METRICS = ("test_accuracy", "node_accuracy_mean", "test_loss", "node_loss_mean", "distance", "consensus_distance")
 """The main metrics of a run, most important first. Summaries show the first one reported, or all if space allows."""
-ROBUSTNESS_METRICS = ("attack_success_rate", "attackers_mean", "attacker_weight", "skipped_steps")
-"""The metrics of attacks and robust rules that summaries show."""
 
 
 def register(metric: Metric) -> Metric:
@@ -74,6 +75,15 @@ def register(metric: Metric) -> Metric:
     assert not (metric.tagged and metric.column), (
         f"{metric.name}: a tagged metric cannot be a column of rounds.csv; pass column=False"
     )
+    assert set(metric.shown_in or ()) <= {*get_args(Output)}, (
+        f"{metric.name}: `shown_in` must be a tuple with some of {get_args(Output)}, got {metric.shown_in!r}"
+    )
+    assert metric.model in (None, *get_args(EvaluatedModel)), (
+        f"{metric.name}: `model` must be None or one of {get_args(EvaluatedModel)}, got {metric.model!r}"
+    )
+    assert metric.over_rounds in get_args(Reduction), (
+        f"{metric.name}: `over_rounds` must be one of {get_args(Reduction)}, got {metric.over_rounds!r}"
+    )
     METRICS[metric.name] = metric
     return metric
 
@@ -97,6 +107,11 @@ def find_metric(name: str) -> Metric:
 def accept_metric_names(names: Iterable[str]) -> None:
     """Let runs report these names without a definition. The names stay free for `register`."""
     _reported_by_plugins.update(names)
+
+
+def is_built_in_metric(name: str) -> bool:
+    """Return whether fedsim itself defines a metric, whose name may end in a `.tag`."""
+    return name.partition(".")[0] in _built_in
 
 
 def is_custom_metric(name: str) -> bool:
@@ -145,7 +160,16 @@ def get_metric_or_placeholder(name: str) -> Metric:
     >>> get_metric_or_placeholder("test_hits").better, get_metric_or_placeholder("test_hits").display_name
     (None, 'test hits')
     """
-    return get_metric_definition(name) or Metric(name.split(".", 1)[0], "1", "a custom metric of the run", signed=True)
+    if metric := get_metric_definition(name):
+        return metric
+    base = name.split(".", 1)[0]
+    if parts := _TASK_METRIC_NAME.fullmatch(base):  # An unknown task metric is shown where the accuracy would be.
+        start, end = parts.span(parts.lastindex or 0)
+        like = METRICS.get(f"{base[:start]}accuracy{base[end:]}")
+        if like is not None and like.tagged == (base != name):
+            outputs = tuple(output for output in like.shown_in or () if output != "progress")
+            return Metric(base, "1", "a task metric of the run", signed=True, shown_in=outputs, model=like.model)
+    return Metric(base, "1", "a custom metric of the run", signed=True)
 
 
 def check_metric_name(name: str, *others: str) -> str | None:
@@ -179,26 +203,6 @@ def explain_unrankable_metric(name: str) -> str | None:
     return f"{name} cannot be used to rank runs, because neither higher nor lower is better; choose another metric"
 
 
-def select_task_metrics(names: Iterable[str]) -> list[str]:
-    """Select the evaluation metrics to show in addition to the test loss and the test accuracy.
-
-    These are the other `test_*` metrics in `names`, those of attacks, the custom ones, and the main per-client ones.
-
-    >>> select_task_metrics(["test_r2", "test_accuracy", "client_r2_mean", "client_r2_q10", "test_loss", "test_mse"])
-    ['test_mse', 'test_r2', 'client_r2_mean']
-    """
-    names = {*names}
-    task_metrics = {name for name in names if name.startswith("test_")} - {"test_accuracy", "test_loss"}
-    selected = {
-        name
-        for name in names
-        if name.startswith(_PER_CLIENT_PREFIXES) and name.endswith(("_mean", "_worst_decile", "_held_out"))
-    }
-    custom = set(filter(is_custom_metric, names)) - task_metrics - selected
-    robustness = [name for name in ROBUSTNESS_METRICS if name in names]
-    return sorted(task_metrics) + robustness + sorted(custom) + sorted(selected)
-
-
 def format_unit(name: str) -> str:
     """Return a metric's unit for an axis label, or an empty string if it is dimensionless.
 
@@ -209,7 +213,7 @@ def format_unit(name: str) -> str:
     return "" if unit in ("1", "0/1") else unit.replace("^2", "²")
 
 
-def get_display_name(name: str) -> str:
+def get_display_name(name: str, metric: Metric | None = None) -> str:
     """Return a metric's label for tables and plots.
 
     A tag (the part of the name after the dot) is appended, except for `this`, which means the run's own strategy.
@@ -223,7 +227,7 @@ def get_display_name(name: str) -> str:
     >>> get_display_name("probe_variance.fedvarp")
     'variance of the applied update, fedvarp'
     """
-    label, tag = get_metric_or_placeholder(name).display_name, name.partition(".")[2]
+    label, tag = (metric or get_metric_or_placeholder(name)).display_name, name.partition(".")[2]
     return label if tag in ("", "this") else f"{label}, {tag}"
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.contracts import Vector
-from fedsim.metrics.metric import Facts, Metric, define_multi_valued_metric
+from fedsim.metrics.metric import DETAIL, Facts, Metric, define_multi_valued_metric
 
 SUFFIX = "_by_tenth"
 TENTHS = 10
@@ -18,7 +18,9 @@ AXIS = "tenth of the clients by p_i (1 takes part least)"
 def define_tenths(name: str, meaning: str, title: str, when: Facts = (), unit: str = "1") -> Metric:
     """Define the metric `NAME_by_tenth`, whose tags are 1 to 10."""
     text = f"{meaning}, by tenth of the clients in order of p_i (the tag; 1 takes part least often)"
-    return define_multi_valued_metric(name + SUFFIX, unit, text, when=when, title=f"{title} by tenth of p_i")
+    return define_multi_valued_metric(
+        name + SUFFIX, unit, text, when=when, title=f"{title} by tenth of p_i", shown_in=DETAIL
+    )
 
 
 def by_tenth(

@@ -14,7 +14,7 @@ from fastapi.sse import EventSourceResponse, ServerSentEvent
 from fedsim.analysis import per_client
 from fedsim.analysis.client_graph import ClientGraph, read_client_graph
 from fedsim.analysis.participation import compute_participation_grid, summarize_client_participation
-from fedsim.analysis.run_grouping import RunGroupingMetadata, find_distinguishing_settings
+from fedsim.analysis.run_grouping import find_distinguishing_settings
 from fedsim.core import ScenarioError
 from fedsim.metrics.csv_escaping import escape_spreadsheet_formula
 from fedsim.metrics.event_json import to_json_types
@@ -154,10 +154,10 @@ def _add_multi_run_routes(router: APIRouter, state: ServiceState) -> None:
         Non-finite values are null. Differences are relative to the first group and paired by seed.
         """
         # Remove duplicates but keep the order, because the first group is the baseline.
-        descriptions = [_build_run_description(state.read_run(run_id)) for run_id in dict.fromkeys(run)]
+        ids = [state.read_run(run_id)["id"] for run_id in dict.fromkeys(run)]
         return JSONResponse(
             run_comparison.build_comparison_data(
-                state.store, descriptions, _remove_nul_characters(metric) or "", x, points, band
+                state.store, ids, _remove_nul_characters(metric) or "", x, points, band
             )
         )
 
@@ -331,18 +331,6 @@ def _add_live_update_routes(router: APIRouter, state: ServiceState) -> None:
         """Stream a `snapshot` of a run's curves, then `rounds` events with new values, and finally `end`."""
         async for event in source:
             yield event
-
-
-def _build_run_description(details: dict[str, Any]) -> RunGroupingMetadata:
-    return RunGroupingMetadata(
-        details["id"],
-        details["name"],
-        details["strategy"],
-        details["seed"],
-        details["scenario"],
-        details["status"],
-        details["started"] or 0.0,
-    )
 
 
 def _remove_nul_characters(text: str | None) -> str | None:

@@ -10,7 +10,9 @@ import anyio
 from anyio.to_thread import run_sync
 from fastapi.sse import ServerSentEvent
 
-from fedsim.metrics.registry import is_custom_metric
+from fedsim.analysis.run_set import RunSet
+from fedsim.metrics.declarations import select_metrics
+from fedsim.metrics.metric import Metric
 from fedsim.metrics.tenths import is_tenth
 from fedsim.service.curve_downsampling import select_downsampled_indices
 from fedsim.service.run_comparison import to_json_list
@@ -19,44 +21,26 @@ from fedsim.store.database import Store
 
 T = TypeVar("T")
 
-PAGE_METRICS = (
-    "dp_epsilon", "dp_epsilon_mean",
-    "test_accuracy", "test_loss", "train_loss", "distance", "update_variance", "cohort_size", "num_invited",
-    "memory_age_mean", "memory_age_max", "objective_tv", "round_s", "virtual_s", "consensus_distance",
-    "node_accuracy_mean", "node_accuracy_min", "node_accuracy_q10", "node_accuracy_median", "node_accuracy_q90",
-    "node_accuracy_max", "node_loss_mean", "spectral_gap", "num_clusters", "client_updates", "staleness_mean",
-    "staleness_max", "attack_success_rate", "num_attackers", "attacker_weight", "skipped_steps",
-)  # fmt: skip
-"""The metrics on a run's page, in addition to the task metrics, those of plugins and the tagged metrics below."""
-TASK_METRIC_PREFIXES = ("test_", "client_", "personal_", "last_seen_")
-TAGGED_PAGE_METRICS = (
-    "cluster_accuracy",
-    "cluster_client_accuracy",
-    "cluster_loss",
-    "domain_accuracy",
-    "probe_bias2",
-    "probe_variance",
-    "variance_before",
-    "variance_trained",
-    "variance_merged",
-)
 MAX_TAGGED = 200
 PHASE_METRICS = (
     "choose_s", "send_s", "train_s", "ship_s", "reduce_s", "step_s", "record_s", "evaluate_s", "save_s", "probe_s",
 )  # fmt: skip
 
 
-def select_dashboard_metrics(store: Store, run: str) -> list[str]:
-    """Return the names of the metrics that the dashboard shows on a run's page."""
-    reported = queries.list_metric_names(store, run)
-    tagged = [name for name in reported if name.split(".")[0] in TAGGED_PAGE_METRICS and "." in name]
-    tagged = [*filter(is_tenth, reported), *tagged]
-    task_metrics = [
-        name
-        for name in reported
-        if (name.startswith(TASK_METRIC_PREFIXES) or is_custom_metric(name)) and name not in PAGE_METRICS
+def select_dashboard_metrics(store: Store, run: str) -> dict[str, Metric]:
+    """Return the metrics that a run's page shows, with their declarations."""
+    runs = RunSet(store, store.runs([run]))
+    shown = select_metrics(queries.list_metric_names(store, run), "chart", runs.define)
+    shown = [
+        name for name in shown if all(recorded.choose_metric(name, any_data=True) == name for recorded in runs.runs)
     ]
-    return [name for name in PAGE_METRICS if name in reported] + task_metrics[:MAX_TAGGED] + tagged[:MAX_TAGGED]
+    plain = [name for name in shown if "." not in name]
+    tagged = sorted((name for name in shown if "." in name), key=lambda name: not is_tenth(name))
+    return {name: runs.define(name) for name in plain[: 2 * MAX_TAGGED] + tagged[:MAX_TAGGED]}
+
+
+def _describe_charts(metrics: dict[str, Metric]) -> dict[str, dict[str, str]]:
+    return {metric.name: {"title": metric.display_name, "hint": metric.meaning} for metric in metrics.values()}
 
 
 def build_initial_run_page_data(store: Store, run: str, points: int) -> tuple[dict[str, Any], dict[str, int]]:
@@ -65,12 +49,14 @@ def build_initial_run_page_data(store: Store, run: str, points: int) -> tuple[di
     The data holds the metric curves, each reduced to at most `points` points, and the average time spent in each phase
     of a round.
     """
-    curves = queries.read_metric_curves(store, {(run, name): -1 for name in select_dashboard_metrics(store, run)})
+    metrics = select_dashboard_metrics(store, run)
+    curves = queries.read_metric_curves(store, {(run, name): -1 for name in metrics})
     last_rounds = {name: int(rounds[-1]) for (_, name), (rounds, _) in curves.items()}
     phases = queries.read_metric_means_over_rounds(store, run, PHASE_METRICS)
     return {
         "series": {name: downsample_metric_curve(series, points) for (_, name), series in curves.items()},
         "phases": phases,
+        "charts": _describe_charts(metrics),
     }, last_rounds
 
 
@@ -132,13 +118,15 @@ async def stream_run_list_changes(
 def _read_new_metric_values(
     store: Store, run: str, last_rounds: dict[str, int]
 ) -> tuple[dict[str, Any], dict[str, int]]:
-    wanted = {(run, name): last_rounds.get(name, -1) for name in select_dashboard_metrics(store, run)}
+    metrics = select_dashboard_metrics(store, run)
+    wanted = {(run, name): last_rounds.get(name, -1) for name in metrics}
     curves = queries.read_metric_curves(store, wanted)
     new_points = {
         name: {"round": rounds.tolist(), "value": to_json_list(values)}
         for (_, name), (rounds, values) in curves.items()
     }
-    return {"series": new_points}, {name: int(rounds[-1]) for (_, name), (rounds, _) in curves.items()}
+    content = {"series": new_points, "charts": _describe_charts(metrics)}
+    return content, {name: int(rounds[-1]) for (_, name), (rounds, _) in curves.items()}
 
 
 def _build_run_progress_payload(now: tuple[str, int, float]) -> dict[str, Any]:

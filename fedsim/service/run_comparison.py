@@ -8,22 +8,19 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.analysis.confidence_bands import ConfidenceBand, align_curves_by_round, choose_band, compute_confidence_band
+from fedsim.analysis.confidence_bands import align_curves_by_round, choose_band
 from fedsim.analysis.main_table.formats import to_json
 from fedsim.analysis.main_table.model import TableOptions, build_table
 from fedsim.analysis.paired_statistics import (
     CONFIDENCE_LEVEL,
     ConfidenceInterval,
-    adjust_p_values_by_holm,
-    compute_t_confidence_interval,
-    paired_difference,
+    Paired,
 )
-from fedsim.analysis.run_grouping import RunGroupingMetadata, SameScenarioRunGroup, group_runs_by_scenario
+from fedsim.analysis.results import Results
 from fedsim.analysis.run_set import METHOD, RunSet, is_fraction, list_axes, shorten_key
-from fedsim.metrics.registry import get_metric_bounds
 from fedsim.service.curve_downsampling import select_downsampled_indices
 from fedsim.store.database import Store
-from fedsim.store.queries import RunMetricKey, Series, finite_or_none, read_metric_curves
+from fedsim.store.queries import RunMetricKey, Series, finite_or_none
 
 Axis = Literal["round", "virtual", "updates", "bytes", "up", "wall"]
 AXES: dict[str, tuple[str, ...]] = {
@@ -42,7 +39,7 @@ Vector = npt.NDArray[np.float64]
 
 
 def build_comparison_data(
-    store: Store, runs: Sequence[RunGroupingMetadata], metric: str, axis: Axis, points: int, band: str = "ci"
+    store: Store, ids: Sequence[str], metric: str, axis: Axis, points: int, band: str = "ci"
 ) -> dict[str, Any]:
     """Return the data with which the dashboard compares runs on one metric: curves, confidence bands and a table.
 
@@ -55,24 +52,23 @@ def build_comparison_data(
     Unsuccessful runs are left out of the bands and the table. Each band's key `not_counted` holds a note about them.
     `band` is `ci`, `sd`, `range`, `none`, or `auto` for the default of figures.
     """
-    names = [metric, *AXES[axis]]
-    series = read_metric_curves(store, {(description.run, name): -1 for description in runs for name in names})
-    grouped = group_runs_by_scenario(runs)
+    rows = {row.run: row for row in store.runs(ids)}
+    run_set = RunSet(store, [rows[run] for run in ids if run in rows])
+    results = Results.from_repeats(run_set)
+    spent = run_set.read_curves(AXES[axis])
     curves = [
-        _build_run_metric_curve(description, group, series, metric, axis, points)
-        for group in grouped
-        for description in group.runs
-        if (description.run, metric) in series
+        {"id": run.row.run, "name": run.row.name, "seed": run.seed, "group": label}
+        | _downsample_curve(run.row.run, curve, spent, axis, points)
+        for label, runs in results.groups.items()
+        for run in runs
+        if (curve := results.read_curve(run, metric))
     ]
     if band == "auto":
-        band = choose_band(min((count for group in grouped if (count := len(group.run_id_by_seed)) > 1), default=1))
-    run_set = RunSet(store, store.runs([description.run for description in runs]))
-    titles = run_set.name_groups(grouped)
-    styles = run_set.choose_styles(titles.values())
+        band = choose_band(min((len(runs) for runs in results.drawn.values() if len(runs) > 1), default=1))
+    styles = run_set.choose_styles(results.paper_names.values())
     bands = [
-        _build_confidence_band(group, series, metric, axis, points, band)
-        | {"title": titles[group.label], "style": styles[titles[group.label]]}
-        for group in grouped
+        build_band(results, label, metric, axis, points, band) | {"title": title, "style": styles[title]}
+        for label, title in results.paper_names.items()
     ]
     return {
         "metric": metric,
@@ -82,7 +78,7 @@ def build_comparison_data(
         "percent": _is_shown_in_percent(run_set, metric),
         "runs": curves,
         "groups": bands,
-        "table": _build_comparison_table(grouped, series, metric),
+        "table": _build_comparison_table(results.compare(metric, "final")) if rows else [],
     }
 
 
@@ -123,39 +119,31 @@ def list_differing_settings(store: Store, ids: Sequence[str]) -> dict[str, dict[
     }
 
 
-def _build_run_metric_curve(
-    description: RunGroupingMetadata,
-    group: SameScenarioRunGroup,
-    series: Mapping[RunMetricKey, Series],
-    metric: str,
-    axis: Axis,
-    points: int,
+def _downsample_curve(
+    run: str, curve: Series, spent: Mapping[RunMetricKey, Series], axis: Axis, points: int
 ) -> dict[str, Any]:
-    rounds, values = series[description.run, metric]
+    rounds, values = curve
     indices = select_downsampled_indices(values, points)
-    x = _compute_x_axis_positions(series, description.run, axis, rounds[indices])
-    curve = {"round": rounds[indices].tolist(), "x": to_json_list(x), "y": to_json_list(values[indices])}
-    return {"id": description.run, "name": description.name, "seed": description.seed, "group": group.label, **curve}
+    x = _compute_x_axis_positions(spent, run, axis, rounds[indices])
+    return {"round": rounds[indices].tolist(), "x": to_json_list(x), "y": to_json_list(values[indices])}
 
 
-def _build_confidence_band(
-    group: SameScenarioRunGroup, series: Mapping[RunMetricKey, Series], metric: str, axis: Axis, points: int, kind: str
-) -> dict[str, Any]:
-    runs = [run for run in group.run_id_by_seed.values() if (run, metric) in series]
-    band: ConfidenceBand = compute_confidence_band(
-        [series[run, metric] for run in runs], is_finished=bool(group.successful_run_ids), kind=kind
-    ).clip_to_range(*get_metric_bounds(metric))
+def build_band(results: Results, label: str, metric: str, axis: Axis, points: int, kind: str) -> dict[str, Any]:
+    """Return a group's mean curve and its band as JSON data."""
+    band = results.compute_band(metric, label, kind)
     indices = select_downsampled_indices(band.mean, points)
     rounds = band.rounds[indices].astype(np.int64)
+    spent = results.runs.read_curves(AXES[axis])
     x_by_seed = [
-        (series[run, metric][0], _compute_x_axis_positions(series, run, axis, series[run, metric][0])) for run in runs
+        (evaluated, _compute_x_axis_positions(spent, results.drawn[label][seed].row.run, axis, evaluated))
+        for seed, (evaluated, _) in results.read_curves(metric, label, drawn=True).items()
     ]
     x = _average_x_axis_over_seeds(x_by_seed, rounds) if axis != "round" else rounds.astype(np.float64)
     return {
-        "label": group.label,
-        "seeds": sorted(group.run_id_by_seed),
-        "not_counted": group.excluded_runs_note,
-        "runs": [description.run for description in group.runs],
+        "label": label,
+        "seeds": [*results.drawn[label]],
+        "not_counted": results.describe_excluded(label),
+        "runs": [run.row.run for run in results.groups[label]],
         "round": rounds.tolist(),
         "x": to_json_list(x),
         "mean": to_json_list(band.mean[indices]),
@@ -196,46 +184,19 @@ def _compute_x_axis_positions(
     return at
 
 
-def _build_comparison_table(
-    grouped: Sequence[SameScenarioRunGroup], series: Mapping[RunMetricKey, Series], metric: str
-) -> list[dict[str, Any]]:
-    """Return the comparison table, with one row for each group of runs that differ only in their seed.
-
-    A row summarizes the metric's final values, and their difference from the first group, paired by seed.
-    """
-    final_values = [
-        {
-            seed: _get_final_metric_value(series[run, metric])
-            for seed, run in group.successful_run_ids.items()
-            if (run, metric) in series
-        }
-        for group in grouped
-    ]
-    differences = []
-    for values in final_values[1:]:
-        seeds = sorted(values.keys() & final_values[0].keys())
-        differences.append(paired_difference([values[s] for s in seeds], [final_values[0][s] for s in seeds]))
-    adjusted = adjust_p_values_by_holm([difference.p_value for difference in differences])
-    rows: list[dict[str, Any]] = []
-    for index, (group, values) in enumerate(zip(grouped, final_values, strict=True)):
-        row: dict[str, Any] = {
-            "label": group.label,
-            "value": _serialize_confidence_interval(compute_t_confidence_interval(list(values.values()))),
-        }
-        if index:
-            difference = differences[index - 1]
+def _build_comparison_table(paired: Paired) -> list[dict[str, Any]]:
+    rows = []
+    for label, interval in paired.intervals.items():
+        row: dict[str, Any] = {"label": label, "value": _serialize_confidence_interval(interval)}
+        if difference := paired.differences.get(label):
             row["difference"] = {
                 **_serialize_confidence_interval(difference),
                 "p_value": finite_or_none(difference.p_value),
-                "p_holm": finite_or_none(adjusted[index - 1]),
+                "p_holm": finite_or_none(paired.p_holm[label]),
                 "verdict": difference.sign_if_significant,
             }
         rows.append(row)
     return rows
-
-
-def _get_final_metric_value(series: Series) -> float:
-    return float(series[1][-1])
 
 
 def _serialize_confidence_interval(interval: ConfidenceInterval) -> dict[str, Any]:

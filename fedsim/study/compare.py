@@ -29,16 +29,15 @@ from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.scenario import Setting
 from fedsim.study.client_weights import note_equal_client_weights
 from fedsim.study.compared_methods import name_entries
-from fedsim.study.copied_runs import copy_finished_runs
 from fedsim.study.run_execution import (
+    JobsByIndex,
     PlannedRun,
     SequentialScenarioRunner,
     estimate_max_worker_processes,
-    explain_why_runs_are_repeated,
     hash_scenario_sections,
     lock_study_folder,
-    split_finished_and_pending_runs,
 )
+from fedsim.study.runner import StudyRunner
 from fedsim.study.search.optimized_metric import check_metric_is_reported
 from fedsim.study.search.tuning import HyperparameterTuningOptions, TuningGrid, build_tuning_grid, run_grid_search
 from fedsim.study.seeds import resolve_seeds
@@ -48,7 +47,7 @@ from fedsim.study.strategy_lists import (
     merge_scenario_errors,
     replace_strategy,
 )
-from fedsim.study.workers import run_study_jobs, validate_runs_in_worker
+from fedsim.study.workers import validate_runs_in_worker
 from fedsim.system.signals import StopSignals, get_stop_signals
 
 log = logging.getLogger(__name__)
@@ -142,26 +141,17 @@ def compare(
     folder_lock = lock_study_folder(out, f"compare-{slugify(scenario.name)}", all_runs, initial_runs=grid_runs or None)
     signals = signals or get_stop_signals()
     max_hosts = estimate_max_worker_processes([run.scenario for run in all_runs])
-    options: Any = {"lanes": lanes, "signals": signals, "on_progress": on_progress}
-    with folder_lock as folder, SequentialScenarioRunner(signals, max_hosts) as runner:
+    with folder_lock as folder, SequentialScenarioRunner(signals, max_hosts) as validator:
+        runner = StudyRunner(
+            folder, parallel, lanes, overwrite, signals, on_progress, copies=True, preload=REPORT_LIBRARIES
+        )
         for part in parts:
             if part.grid is not None:
-                report = part.announce(on_result)
-                part.tuning, best = run_grid_search(
-                    part.grid, folder, last=last, parallel=parallel, overwrite=overwrite, on_result=report, **options
-                )
+                part.tuning, best = run_grid_search(part.grid, runner, last, part.announce(on_result))
                 part.scenarios |= best
         plan = [(part, label, run) for part in parts for label, run in part.plan_runs(seed_list)]
         runs = [run for _, _, run in plan]
-        finished, jobs = split_finished_and_pending_runs(folder, runs, overwrite=overwrite)
-        rerun_reasons = explain_why_runs_are_repeated(folder, runs)
-        finished |= copy_finished_runs(runs, jobs)
-        first_seed = [run for run in runs if run.scenario.seed == seed_list[0]]
-        if jobs and not validate_runs_in_worker(first_seed, jobs, parallel, signals, REPORT_LIBRARIES):
-            for part in parts:
-                _validate_scenarios_with_data(runner, seed_list[0], part.scenarios, part.input_hashes)
-        folders = [(finished.get(index) or jobs[index]).folder for index in range(len(plan))]
-        styles = _record_plan(folder, dict(zip(folders, plan, strict=True)), baseline_label)
+        styles: dict[str, int] = {}
         results: dict[int, ComparedRun] = {}
         next_to_report = 0
 
@@ -173,13 +163,17 @@ def compare(
                 plan[next_to_report][0].announce(on_result)(results[next_to_report])
                 next_to_report += 1
 
-        for index, result in finished.items():
-            record(index, result)
+        def start(finished: dict[int, RunResult], jobs: JobsByIndex) -> None:
+            first_seed = [run for run in runs if run.scenario.seed == seed_list[0]]
+            if jobs and not validate_runs_in_worker(first_seed, jobs, parallel, runner.signals, REPORT_LIBRARIES):
+                for part in parts:
+                    _validate_scenarios_with_data(validator, seed_list[0], part.scenarios, part.input_hashes)
+            folders = [(finished.get(index) or jobs[index]).folder for index in range(len(plan))]
+            styles.update(_record_plan(folder, dict(zip(folders, plan, strict=True)), baseline_label))
+            for index, result in finished.items():
+                record(index, result)
 
-        def on_trained(index: int, outcome: RunResult) -> None:
-            record(index, replace(outcome, rerun_reason=rerun_reasons[index]))
-
-        run_study_jobs(jobs, parallel, on_result=on_trained, allow_in_process=True, preload=REPORT_LIBRARIES, **options)
+        runner.run(runs, start, record)
         outcomes = ((run.scenario, results[index].outcome) for index, run in enumerate(runs))
         note_equal_client_weights(scenario, outcomes, on_progress)
         comparisons = {}

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields, replace
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -40,14 +40,19 @@ from fedsim.store.schema import StoreError
 from fedsim.store.sink import write_spool_file_to_database
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.study.phase_diagram_axes import restore_fractional_axis_values
-from fedsim.study.run_execution import PlannedRun, compute_run_hash, lock_study_folder, split_finished_and_pending_runs
+from fedsim.study.run_execution import (
+    JobsByIndex,
+    PlannedRun,
+    compute_run_hash,
+    lock_study_folder,
+)
+from fedsim.study.runner import StudyRunner
 from fedsim.study.strategy_lists import (
     StrategySpecs,
     get_compared_methods_by_label,
     load_scenario_with_strategies,
     replace_strategy,
 )
-from fedsim.study.workers import run_study_jobs
 from fedsim.system.signals import StopSignals, get_stop_signals
 
 DEFAULT_STRATEGIES = "fedavg,fedau,fedvarp,mifa,fedstale:beta=0,0.5,1"
@@ -78,46 +83,23 @@ def load_phase_scenario(
     return scenario
 
 
-@dataclass(frozen=True)
-class _PhaseDiagramRunner:
-    """Executes the runs that `fedsim phase` needs to compare strategies over a 2-D grid of settings.
+def _run_stage(runner: StudyRunner, plan: Sequence[PlannedRun], stage: str) -> list[RunResult]:
+    done: set[int] = set()
 
-    It holds their output folder and execution options.
-    """
+    def start(finished: dict[int, RunResult], _: JobsByIndex) -> None:
+        done.update(finished)
+        runner.report(f"{stage}: {len(plan)} runs" + (f", {len(done)} finished before" if done else ""))
 
-    folder: Path
-    parallel: int | None
-    lanes: bool
-    overwrite: bool
-    signals: StopSignals
-    on_progress: ProgressCallback | None
+    def report_each_tenth(index: int, _: RunResult) -> None:
+        done.add(index)
+        if len(done) * 10 // len(plan) > (len(done) - 1) * 10 // len(plan):
+            runner.report(f"{stage}: {len(done)} of {len(plan)}")
 
-    def run_all(self, plan: Sequence[PlannedRun], stage: str) -> list[RunResult]:
-        """Execute the runs that have not finished yet, and return the results of all runs."""
-        results, jobs = split_finished_and_pending_runs(self.folder, plan, overwrite=self.overwrite)
-        if self.on_progress is not None:
-            self.on_progress(f"{stage}: {len(plan)} runs" + (f", {len(results)} finished before" if results else ""))
-
-        def record(index: int, outcome: RunResult) -> None:
-            results[index] = outcome
-            # Report progress at every 10%.
-            if self.on_progress is not None and len(results) * 10 // len(plan) > (len(results) - 1) * 10 // len(plan):
-                self.on_progress(f"{stage}: {len(results)} of {len(plan)}")
-
-        run_study_jobs(
-            jobs,
-            self.parallel,
-            lanes=self.lanes,
-            signals=self.signals,
-            on_result=record,
-            allow_in_process=True,
-            on_progress=self.on_progress,
-        )
-        empty = [str(result.summary["empty"]) for result in results.values() if "empty" in result.summary]
-        if self.on_progress is not None:
-            for reason in dict.fromkeys(empty):
-                self.on_progress(f"{stage}: {empty.count(reason)} of {len(plan)} runs trained nothing: {reason}")
-        return [results[index] for index in range(len(plan))]
+    results = runner.run(plan, start, report_each_tenth)
+    empty = [str(result.summary["empty"]) for result in results if "empty" in result.summary]
+    for reason in dict.fromkeys(empty):
+        runner.report(f"{stage}: {empty.count(reason)} of {len(plan)} runs trained nothing: {reason}")
+    return results
 
 
 def phase(
@@ -172,8 +154,8 @@ def phase(
         for seed in seeds
     ]
     with lock_study_folder(out, f"phase-{slugify(scenario.name)}", plan, initial_runs=plan) as folder:
-        runner = _PhaseDiagramRunner(folder, parallel, lanes, overwrite, signals or get_stop_signals(), on_progress)
-        results = runner.run_all(plan, "trajectories")
+        runner = StudyRunner(folder, parallel, lanes, overwrite, signals or get_stop_signals(), on_progress)
+        results = _run_stage(runner, plan, "trajectories")
         tags = dict(zip(rules, build_strategy_labels(list(rules.values())), strict=True))
         cells = []
         for number, ((column, row), setting) in enumerate(settings.items()):
@@ -335,7 +317,7 @@ def build_full_participation_scenario(setting: Scenario) -> Scenario:
 
 
 def _train_to_confirm_best_strategies(
-    runner: _PhaseDiagramRunner,
+    runner: StudyRunner,
     pairs: Sequence[tuple[PhaseDiagramCell, str, str]],
     settings: Mapping[tuple[int, int], Scenario],
     rules: Mapping[str, Any],
@@ -365,7 +347,7 @@ def _train_to_confirm_best_strategies(
             for label in (better, other)
         ]
         keys_by_pair.append((add_runs("everybody", build_full_participation_scenario(setting)), both))
-    results = dict(zip(plan, runner.run_all(list(plan.values()), "trials at the borders"), strict=True))
+    results = dict(zip(plan, _run_stage(runner, list(plan.values()), "trials at the borders"), strict=True))
     validations = []
     for (cell, better, other), (full_keys, both) in zip(pairs, keys_by_pair, strict=True):
         names = _list_trainable_array_names(settings[cell.column, cell.row])

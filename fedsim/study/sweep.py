@@ -21,14 +21,13 @@ from fedsim.scenario import Scenario, expand_sweep, slugify
 from fedsim.scenario.raw_scenario import Overrides
 from fedsim.study.client_weights import note_equal_client_weights
 from fedsim.study.run_execution import (
+    JobsByIndex,
     PlannedRun,
-    explain_why_runs_are_repeated,
     lock_study_folder,
-    split_finished_and_pending_runs,
 )
+from fedsim.study.runner import StudyRunner
 from fedsim.study.search.trials import ProposedRun, SearchTrialScorer, TrialGenerator, generate_trials
 from fedsim.study.strategy_lists import load_scenario_with_strategies
-from fedsim.study.workers import run_study_jobs
 from fedsim.system.files import atomic_write
 from fedsim.system.signals import StopSignals, get_stop_signals
 
@@ -197,13 +196,12 @@ def sweep(
     first = None if search is None else plan
     points: list[SweepRun] = []
     with lock_study_folder(out, f"sweep-{slugify(scenario.name)}", plan, initial_runs=first) as folder:
-        options = _SweepExecutionOptions(
-            folder, parallel, lanes, overwrite, signals or get_stop_signals(), on_result, on_progress
-        )
+        signals = signals or get_stop_signals()
+        runner = StudyRunner(folder, parallel, lanes, overwrite, signals, on_progress, allow_in_process=False)
         try:
             with suppress(StopIteration):
                 while True:
-                    batch = batches.send(_execute_batch_of_runs(batch, options, points))
+                    batch = batches.send(_execute_batch_of_runs(batch, runner, points, on_result))
         finally:
             result = Sweep(folder, tuple(points), scorer)
             atomic_write(folder / CSV_FILE, escape_text_cells(result.table).to_csv(index=False).encode())
@@ -216,53 +214,32 @@ def sweep(
     return result
 
 
-@dataclass(frozen=True)
-class _SweepExecutionOptions:
-    """The output folder, execution options and progress callbacks for a sweep's runs."""
-
-    folder: Path
-    parallel: int | None
-    lanes: bool
-    overwrite: bool
-    signals: StopSignals
-    on_result: Callable[[SweepRun], None] | None
-    on_progress: Callable[[str], None] | None
-
-
 def _execute_batch_of_runs(
-    batch: Sequence[ProposedRun], options: _SweepExecutionOptions, points: list[SweepRun]
+    batch: Sequence[ProposedRun],
+    runner: StudyRunner,
+    points: list[SweepRun],
+    on_result: Callable[[SweepRun], None] | None,
 ) -> list[RunResult]:
     """Execute a group of a hyperparameter sweep's runs and return their results.
 
     The runs are appended to `points`, the list of all the sweep's runs, and updated there as they finish.
     """
     plan = [PlannedRun.from_scenario(format_settings(values), scenario) for values, scenario in batch]
-    start, rerun_reasons = len(points), explain_why_runs_are_repeated(options.folder, plan)
-    finished, jobs = split_finished_and_pending_runs(options.folder, plan, overwrite=options.overwrite)
-    for index, (values, _) in enumerate(batch):
-        folder = (finished.get(index) or jobs[index]).folder
-        points.append(SweepRun(values, plan[index].scenario, folder, finished.get(index)))
-    if options.on_result is not None:
-        for point in points[start:]:
-            if point.outcome is not None:
-                options.on_result(point)
+    offset = len(points)
 
     def record(index: int, outcome: RunResult) -> None:
-        point = points[start + index] = replace(
-            points[start + index], outcome=replace(outcome, rerun_reason=rerun_reasons[index])
-        )
-        if options.on_result is not None:
-            options.on_result(point)
+        points[offset + index] = replace(points[offset + index], outcome=outcome)
+        if on_result is not None:
+            on_result(points[offset + index])
 
-    run_study_jobs(
-        jobs,
-        options.parallel,
-        lanes=options.lanes,
-        signals=options.signals,
-        on_result=record,
-        on_progress=options.on_progress,
-    )
-    return [point.outcome for point in points[start:] if point.outcome is not None]
+    def start(finished: dict[int, RunResult], jobs: JobsByIndex) -> None:
+        for index, (values, _) in enumerate(batch):
+            folder = (finished.get(index) or jobs[index]).folder
+            points.append(SweepRun(values, plan[index].scenario, folder, finished.get(index)))
+        for index in sorted(finished):
+            record(index, finished[index])
+
+    return runner.run(plan, start, record)
 
 
 def _yield_all_grid_runs(grid: list[ProposedRun]) -> TrialGenerator:

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from fedsim.analysis import comparison, report
 from fedsim.cli import main
 from fedsim.metrics import METRICS, Evaluated, RunEnded
 from fedsim.metrics.registry import MAIN_METRICS, get_display_name
@@ -45,11 +44,6 @@ def test_run_list_header_uses_display_names(tmp_path: Path, capsys: pytest.Captu
     assert main(["runs", "--store", str(tmp_path)]) == 0
     head = re.split(r"  +", capsys.readouterr().out.splitlines()[0].strip())
     assert head[-2:] == [get_display_name("test_accuracy"), get_display_name("test_loss")]
-
-
-def test_reports_and_comparisons_use_the_same_labels() -> None:
-    shown = {measure.metric: measure.title for measure in comparison.DEFAULT_MEASURES}
-    assert shown.items() <= {metric: get_display_name(metric) for metric in report.DEFAULT_METRICS}.items()
 
 
 def test_dashboard_uses_display_names() -> None:

@@ -53,7 +53,7 @@ def report(tmp_path: Path) -> Report:
 
 
 def test_runs_are_grouped_by_all_but_the_seed_and_the_first_is_the_baseline(report: Report) -> None:
-    assert [(group.label, sorted(group.run_id_by_seed)) for group in report.run_groups] == [
+    assert [(label, [*runs]) for label, runs in report.results.counted.items()] == [
         ("fedavg", [1, 2, 3]),
         ("fedstale", [1, 2, 3]),
     ]
@@ -61,7 +61,7 @@ def test_runs_are_grouped_by_all_but_the_seed_and_the_first_is_the_baseline(repo
 
 def test_the_final_table_is_the_paired_test(report: Report) -> None:
     expected = paired_difference([0.72, 0.74, 0.76], [0.61, 0.62, 0.63])
-    found = report.compute_differences_to_baseline("test_accuracy")["fedstale"]
+    found = report.results.compare("test_accuracy").differences["fedstale"]
     assert (found.mean, found.low, found.p_value) == pytest.approx((expected.mean, expected.low, expected.p_value))
     table = report.tables[0]
     assert table.title == "test accuracy (last evaluation; higher is better)"
@@ -84,7 +84,7 @@ def test_diverged_and_superseded_runs_are_excluded(tmp_path: Path) -> None:
     again = [replace(event, run="again") for event in run("fedavg", 1, 0.9)]
     store.write([end, replace(again[0], wall_time=9.0), *again[1:]])  # type: ignore[call-arg]
     report = build_report(store, store.runs())
-    assert report.compute_final_metric_values("test_accuracy") == [{1: 0.9, 2: 0.6, 3: 0.6}, {1: 0.7, 2: 0.7}]
+    assert [*report.results.compare("test_accuracy").values.values()] == [{1: 0.9, 2: 0.6, 3: 0.6}, {1: 0.7, 2: 0.7}]
     assert report.excluded_runs_note == "fedavg: 1 superseded; fedstale: 1 diverged"
     assert report.settings_table.rows[1] == ("not counted", "1 superseded", "1 diverged")
     (panel,) = MetricCurvesFigure(store, tuple(store.runs()), Figure(y=("test_accuracy",))).panels
@@ -94,7 +94,7 @@ def test_diverged_and_superseded_runs_are_excluded(tmp_path: Path) -> None:
 
 def test_a_variance_is_a_mean_over_rounds(report: Report) -> None:
     harmonic = sum(1 / r for r in range(1, 31)) / 30
-    assert report.compute_final_metric_values("update_variance")[0][1] == pytest.approx(0.61 * harmonic)
+    assert report.results.read_values("update_variance", "fedavg")[1] == pytest.approx(0.61 * harmonic)
 
 
 def test_settings_table_lists_differences_first(report: Report) -> None:

@@ -62,8 +62,8 @@ def test_methods_are_compared_with_both_baselines_on_personal_accuracy():
     with open_database_for_reading(found.entries[0].outcome.summary["store"]) as store:
         shown = build_report(store, store.runs())
         assert [panel.x_axis for panel in shown.panels[-3:]] == AXES
-        assert [len(seeds) for seeds in shown.compute_final_metric_values("personal_accuracy_mean")] == [2] * 4
-        assert sorted(len(seeds) for seeds in shown.compute_final_metric_values("test_accuracy")) == [0, 0, 2, 2]
+        assert [len(seeds) for seeds in shown.results.compare("personal_accuracy_mean").values.values()] == [2] * 4
+        assert sorted(len(seeds) for seeds in shown.results.compare("test_accuracy").values.values()) == [0, 0, 2, 2]
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Overlaid runs: downsampling, axes, bands over seeds and paired differences."""
 
 from math import inf, nan
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -9,7 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedsim.analysis.paired_statistics import paired_difference
-from fedsim.analysis.run_grouping import RunGroupingMetadata, flatten_yaml, group_runs_by_scenario
+from fedsim.analysis.results import Results
+from fedsim.analysis.run_grouping import flatten_yaml
+from fedsim.analysis.run_set import RunSet
+from fedsim.analysis.run_sources import describe_run
 from fedsim.metrics import RoundDone, RunEnded
 from fedsim.service.curve_downsampling import select_downsampled_indices
 from fedsim.store.database import Store
@@ -137,14 +141,18 @@ def test_unreported_metric_gives_empty_curves(client: Client, store: Store) -> N
     assert [group["mean"] for group in found["groups"]] == [[], []]
 
 
-def about(run: str, text: str, name: str = "x", seed: int = 1) -> RunGroupingMetadata:
-    return RunGroupingMetadata(run, name, "fedstale", seed, text)
+def about(run, text, name="x", seed=1):
+    return describe_run(Path(run), {"name": name, "strategy": "fedstale", "seed": seed, "status": "completed"}, text)
+
+
+def group(rows):
+    return Results.from_repeats(RunSet(None, rows)).counted
 
 
 def test_groups_are_labeled_by_their_differing_settings() -> None:
     text = "name: x\nmodel: {{name: mlp}}\nstrategy: {{name: fedstale, beta: {}}}\ndata: {{alpha: {}}}\n"
     made = [about(f"r{k}", text.format(b, a)) for k, (b, a) in enumerate([(0.1, 1), (0.5, 1), (0.5, 2)])]
-    assert [group.label for group in group_runs_by_scenario(made)] == [
+    assert [*group(made)] == [
         "beta=0.1 alpha=1",
         "beta=0.5 alpha=1",
         "beta=0.5 alpha=2",
@@ -153,21 +161,18 @@ def test_groups_are_labeled_by_their_differing_settings() -> None:
 
 def test_names_that_differ_are_the_labels() -> None:
     made = [about("r1", "strategy: {name: a}", "first"), about("r2", "strategy: {name: b}", "second")]
-    assert [group.label for group in group_runs_by_scenario(made)] == ["first", "second"]
+    assert [*group(made)] == ["first", "second"]
 
 
 def test_group_labels_are_always_unique() -> None:
-    made = [
-        RunGroupingMetadata("a", "x", "mifa", 1, "data: {p: [1, 2]}"),
-        RunGroupingMetadata("b", "x", "mifa", 1, "data: {p: [1, 2, null]}"),
-    ]
-    assert len({group.label for group in group_runs_by_scenario(made)}) == 2
+    made = [about("a", "evaluate: {every: 1}"), about("b", "evaluate: {every: 2}")]
+    assert len(group(made)) == 2
 
 
 def test_long_scenarios_still_show_their_differences() -> None:
     text = "data:\n" + "  - 1\n" * 21_000 + "strategy:\n  beta: {}\nseed: {}\n"
     made = [about(f"r{k}", text.format(k // 2, k % 2), seed=k % 2) for k in range(4)]
-    assert [(group.label, [*group.successful_run_ids]) for group in group_runs_by_scenario(made)] == [
+    assert [(label, [*runs]) for label, runs in group(made).items()] == [
         ("beta=0", [0, 1]),
         ("beta=1", [0, 1]),
     ]

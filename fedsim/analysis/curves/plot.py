@@ -16,9 +16,10 @@ from fedsim.analysis import paper_figure
 from fedsim.analysis.confidence_bands import ConfidenceBand, choose_band, compute_confidence_band
 from fedsim.analysis.curves.x_axis import get_metric_for_axis, replace_rounds_axis_with_metric
 from fedsim.analysis.figures import AxisOptions, MetricSubplot, needs_log_x_axis, render_panels_png
-from fedsim.analysis.main_table.values import Measure, choose_metric_of_run
+from fedsim.analysis.main_table.values import Measure
 from fedsim.analysis.page import page
 from fedsim.analysis.per_client import note_training_examples
+from fedsim.analysis.results import Results
 from fedsim.analysis.run_grouping import find_common_scenario_name
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.run_set import (
@@ -34,10 +35,9 @@ from fedsim.analysis.run_set import (
 )
 from fedsim.analysis.run_sources import read_run_folders
 from fedsim.core import ScenarioError
-from fedsim.metrics.registry import get_display_name, get_metric_bounds
+from fedsim.metrics.registry import get_metric_bounds
 from fedsim.scenario.figure import ROUND, Figure
 from fedsim.store.database import RunRow, Store
-from fedsim.store.queries import RunMetricKey, Series
 from fedsim.system.files import atomic_write
 from fedsim.system.terminal import escape_control_characters
 
@@ -97,11 +97,6 @@ class MetricCurvesFigure:
         """The names of the metrics to plot. Raises ScenarioError if none of the runs has a requested metric."""
         named = tuple(self.runs.check_metric(name, "--y") for name in self.config.y or ())
         return named or (self.runs.find_main_metric("--y"),)
-
-    @property
-    def metric_curves_by_run(self) -> Mapping[RunMetricKey, Series]:
-        """The (rounds, values) arrays to plot, by (run id, metric)."""
-        return self.runs.read_curves(self.metrics)
 
     @cached_property
     def _panel_keys(self) -> list[str]:
@@ -208,10 +203,12 @@ class MetricCurvesFigure:
             curves = {label: compute(runs, metric) for label, runs in by_label.items()}
             curves = {label: c.clip_to_range(*get_metric_bounds(metric)) for label, c in curves.items() if len(c.mean)}
             pairs = list(zip(self._panel_keys, place, strict=True))
-            title = ", ".join([get_display_name(metric), *(f"{key.rpartition('.')[2]} {text}" for key, text in pairs)])
+            title = ", ".join(
+                [self.runs.get_title(metric), *(f"{key.rpartition('.')[2]} {text}" for key, text in pairs)]
+            )
             setting = ", ".join(format_key_value(key, text) for key, text in pairs)
             shown = (run for runs in by_label.values() for run in runs)
-            note = note_training_examples(metric, ({"judged": run.get_summary_section("judged")} for run in shown))
+            note = note_training_examples(metric, ({"judged": run.client_evaluation} for run in shown))
             setting += note if setting else ""
             if curves:
                 subplots.append(MetricSubplot(title + note, curves, metric, None, self.config.x, setting, styles))
@@ -221,20 +218,13 @@ class MetricCurvesFigure:
         return [replace(subplot, x=self._x_options, y=y) for subplot in subplots]
 
     def _compute_mean_curve(self, runs: Sequence[RecordedRun], metric: str) -> ConfidenceBand:
-        series, x_series = [], []
-        x_metric = None if self.config.x == ROUND else get_metric_for_axis(self.config.x)
-        plotted = _pick_runs_to_plot(runs)
-        for run in plotted:
-            own = choose_metric_of_run(run, metric)
-            names = [name for name in (own, x_metric) if name is not None]
-            curves = self.runs.read_curves(names)
-            if own is not None and all((run.row.run, name) in curves for name in names):
-                rounds, values = curves[run.row.run, own]
-                series.append((rounds, _smooth(values, self.config.smooth)))
-                x_series.append(curves[run.row.run, names[-1]])
-        is_finished = any(run.succeeded for run in plotted)
-        band = compute_confidence_band(series, max_points=MAX_POINTS, is_finished=is_finished, kind=self.band)
-        return band if x_metric is None else replace_rounds_axis_with_metric(band, self.config.x, x_series)
+        results = Results(self.runs, {"": runs}, last=self.config.smooth, any_data=True)
+        if self.config.x == ROUND:
+            return results.compute_band(metric, "", self.band, MAX_POINTS, smooth=True)
+        x_curves = results.read_curves(get_metric_for_axis(self.config.x), "", drawn=True)
+        results = replace(results, groups={"": [results.drawn[""][seed] for seed in x_curves]})
+        band = results.compute_band(metric, "", self.band, MAX_POINTS, smooth=True)
+        return replace_rounds_axis_with_metric(band, self.config.x, [*x_curves.values()])
 
     def _compute_final_values(self, runs: Sequence[RecordedRun], metric: str) -> ConfidenceBand:
         """Return the final values of a table's row as a curve over the setting on the x axis."""
@@ -282,14 +272,6 @@ def _pick_runs_to_plot(runs: Sequence[RecordedRun]) -> list[RecordedRun]:
     """Return one successful run per seed. Unsuccessful runs are plotted only if none succeeded."""
     picked = [*pick_run_per_seed(runs).values()]
     return [run for run in picked if run.succeeded] or picked
-
-
-def _smooth(values: Any, window: int) -> Any:
-    """Replace each value by the mean of the last `window` values."""
-    if window == 1:
-        return values
-    sums = np.convolve(values, np.ones(min(window, len(values))))[: len(values)]
-    return sums / np.minimum(np.arange(1, len(values) + 1), window)
 
 
 def _to_percent(subplot: MetricSubplot) -> MetricSubplot:

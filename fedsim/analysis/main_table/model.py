@@ -16,10 +16,9 @@ import numpy as np
 from fedsim.analysis.main_table.values import DIVERGED, UNREACHED, Measure, Sample, parse_amount, parse_budget
 from fedsim.analysis.paired_statistics import (
     CONFIDENCE_LEVEL,
-    adjust_p_values_by_holm,
-    compute_extra_rounds_to_target,
+    Paired,
+    PairedRounds,
     compute_t_confidence_interval,
-    paired_difference,
 )
 from fedsim.analysis.run_set import (
     METHOD,
@@ -82,6 +81,7 @@ class Cell:
     mean: float = nan
     spread: float = nan
     is_best: bool = False
+    is_worse: bool = False
     p_value: float = nan
     p_holm: float = nan
     speedup: float = nan
@@ -232,7 +232,7 @@ def _build_measures(runs: RunSet, options: TableOptions) -> list[Measure]:
         name, value = parse_amount(options.target, "--target", "test_accuracy=0.9")
         name = runs.check_metric(name or next(iter(metrics), "") or runs.find_main_metric("--target"), "--target")
         measures = [*(Measure(runs, other) for other in metrics if other != name), Measure(runs, name, target=value)]
-    measures = [replace(m, direction=runs.find_direction(m.metric) or options.better) for m in measures]
+    measures = [replace(m, direction=runs.define(m.metric).better or options.better) for m in measures]
     for measure in measures:
         measure.check()
     return measures
@@ -284,7 +284,7 @@ def _compare_rivals(table: MainTable, groups: Mapping[Coordinates, Sequence[Reco
         comparable = {name: cell for name, cell in rivals.items() if cell.stand_in in ("", SHARED_TEST_SET)}
         _rank_cells([*comparable.values()], measure.better)
         if baseline in comparable:
-            _test_against(comparable.pop(baseline), [*comparable.values()], measure)
+            _test_against(baseline, comparable, measure)
     unequal = {key for runs in members.values() for key in list_differing_keys(runs)} - {*keys}
     if unequal := {key for key in unequal if key.partition(".")[0] in _SHARED_SECTIONS}:
         table.notes.append(f"The compared runs differ in {', '.join(sorted(unequal)[:8])}.")
@@ -325,18 +325,20 @@ def _rank_cells(cells: Sequence[Cell], better: str | None) -> None:
         cell.is_best = first[score] == 0 and not cell.share_lost
 
 
-def _test_against(baseline: Cell, others: Sequence[Cell], measure: Measure) -> None:
-    for cell in others:
-        seeds = sorted(cell.values.keys() & baseline.values.keys())
-        if measure.target is None:
-            mine, theirs = ([c.values[seed] for seed in seeds] for c in (cell, baseline))
-            cell.p_value = paired_difference(mine, theirs).p_value
-        elif seeds and not cell.share_lost and not baseline.share_lost:
-            own, base = ([r for seed in seeds if (r := c.samples[seed].reached)] for c in (cell, baseline))
-            cell.p_value = compute_extra_rounds_to_target(own, base).p_value
-            cell.speedup = baseline.mean / cell.mean if cell.mean else nan
-    for cell, adjusted in zip(others, adjust_p_values_by_holm([cell.p_value for cell in others]), strict=True):
-        cell.p_holm = adjusted
+def _test_against(baseline: str, cells: Mapping[str, Cell], measure: Measure) -> None:
+    paired = Paired({name: cell.values for name, cell in cells.items()}, baseline)
+    if measure.target is not None:
+        complete = {name: {} if cell.share_lost else cell.values for name, cell in cells.items()}
+        reached = {
+            name: {seed: s.reached for seed, s in cell.samples.items() if s.reached} for name, cell in cells.items()
+        }
+        paired = PairedRounds(complete, baseline, reached)
+    for name, difference in paired.differences.items():
+        cell = cells[name]
+        cell.p_value, cell.p_holm = difference.p_value, paired.p_holm[name]
+        cell.is_worse = measure.better == ("lower" if difference.mean > 0 else "higher")
+        if measure.target is not None and difference.count and cell.mean:
+            cell.speedup = cells[baseline].mean / cell.mean
 
 
 def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str]:

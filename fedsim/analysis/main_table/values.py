@@ -11,7 +11,8 @@ import numpy as np
 
 from fedsim.analysis.curves.x_axis import convert_metric_to_x_coordinates, get_metric_for_axis
 from fedsim.analysis.paired_statistics import RoundsToTarget, rounds_to_target
-from fedsim.analysis.per_client import evaluates_partly_untrained_model, get_global_model_metric, note_training_examples
+from fedsim.analysis.per_client import note_training_examples
+from fedsim.analysis.results import reduce_curve
 from fedsim.analysis.run_set import RecordedRun, RunSet
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import check_target_in_metric_range, get_display_name, get_metric_or_placeholder
@@ -40,23 +41,6 @@ class Sample:
     problem: str = ""
     stand_in: str = ""
     reached: RoundsToTarget | None = None
-
-
-def choose_metric_of_run(run: RecordedRun, metric: str) -> str | None:
-    """Return the metric that represents `metric` in a run, or None if none does.
-
-    Without personal models, each client uses the global model. If that model is partly untrained, the clients' own
-    models stand in for it, unless they were evaluated on their training data.
-    """
-    judged = run.get_summary_section("judged")
-    if evaluates_partly_untrained_model(metric, {"judged": judged}):
-        if metric.startswith("client_"):
-            return f"personal_{metric.removeprefix('client_')}"
-        return None if "training" in str(judged.get("on")) else f"personal_{metric.removeprefix('test_')}_mean"
-    final = run.get_summary_section("final")
-    return (
-        get_global_model_metric(metric) if metric not in final and get_global_model_metric(metric) in final else metric
-    )
 
 
 def parse_amount(text: str, option: str, example: str) -> tuple[str, float]:
@@ -91,6 +75,10 @@ class Measure:
     target: float | None = None
     direction: str | None = None
 
+    def __post_init__(self) -> None:
+        if self.runs.define(self.metric).over_rounds == "cumulative":
+            object.__setattr__(self, "last", 1)
+
     def check(self) -> None:
         """Raise ScenarioError if the runs cannot be measured in this way."""
         if self.target is not None:
@@ -124,9 +112,9 @@ class Measure:
     @cached_property
     def title(self) -> str:
         """The heading of the measure's columns."""
-        name = get_display_name(self.metric)
+        name = self.runs.get_title(self.metric)
         title = name if self.target is None else f"rounds to {name} {self.target:.10g}"
-        summaries = ({"judged": run.get_summary_section("judged")} for run in self.runs.runs)
+        summaries = ({"judged": run.client_evaluation} for run in self.runs.runs)
         return title + note_training_examples(self.metric, summaries)
 
     @property
@@ -148,11 +136,11 @@ class Measure:
         """Return a run's number."""
         if not run.succeeded:
             return Sample(problem="unfinished" if run.row.status in ("running", "interrupted") else run.row.status)
-        metric = choose_metric_of_run(run, self.metric)
+        metric = run.choose_metric(self.metric, any_data=True)
         if metric is None:
             return Sample(problem=NOT_MEASURED)
         is_stand_in = self.metric.startswith("test_") and metric != self.metric
-        stand_in = str(run.get_summary_section("judged").get("on")) if is_stand_in else ""
+        stand_in = str(run.client_evaluation.get("on")) if is_stand_in else ""
         final = run.get_summary_section("final")
         if (self.last, self.budget, self.target) == (1, None, None) and metric in final:
             # JSON holds a number that is not finite as text.
@@ -181,7 +169,7 @@ class Measure:
         trained = values[rounds > 0] if rounds[-1] > 0 else values
         if len(trained) < self.last:
             problem = problem or f"with only {len(trained)} evaluations"
-        return self._build_sample(float(trained[-self.last :].mean()), problem, stand_in)
+        return self._build_sample(reduce_curve((rounds, values), "final", self.last), problem, stand_in)
 
     @staticmethod
     def _build_sample(value: float, problem: str, stand_in: str) -> Sample:

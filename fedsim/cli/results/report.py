@@ -41,7 +41,7 @@ def report(
             atomic_write(out, run_report.to_vector_figure("pdf" if kind == "pdf" else "svg"))
         else:
             atomic_write(out, run_report.to_png() if kind == "png" else run_report.to_html().encode())
-    groups = len(run_report.run_groups)
+    groups = len(run_report.results.groups)
     typer.echo(f"{out}: {len(rows)} run{'s' * (len(rows) > 1)} in {groups} group{'s' * (groups > 1)}")
     if run_report.excluded_runs_note:
         typer.echo(f"excluded runs: {run_report.excluded_runs_note}", err=True)

@@ -70,6 +70,7 @@ from fedsim.engine.run.run_description import (
     summarize_timing,
 )
 from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, list_csv_columns, list_reported_metrics
+from fedsim.metrics.declarations import record_declarations
 from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.registry import find_metric, list_custom_directions
@@ -559,6 +560,7 @@ class RunSession:
             **({"personal_tensors": list(personal_names)} if personal_names else {}),
             "final": loop.latest_results["final"] if loop else {},
             **({"better": better} if better else {}),
+            **record_declarations(),
             **({"judged": dict(per_client.description)} if (per_client := experiment.client_evaluation) else {}),
             **(loop.privacy.summarize(loop.last_round) if loop else {}),
             "probe": loop.latest_results["probe"] if loop else {},

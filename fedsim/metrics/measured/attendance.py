@@ -2,16 +2,34 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Facts, Metric
+from fedsim.metrics.metric import CHART, DETAIL, Facts, Metric
 
 CLOCK: Facts = ("clock",)
 
 METRICS = (
     Metric("round", "round", "number of the round; training rounds start at 1"),
-    Metric("cohort_size", "clients", "number of clients whose update was aggregated in the round", title="cohort"),
-    Metric("client_updates", "clients", "total number of client updates aggregated so far", when=("buffered",)),
+    Metric(
+        "cohort_size",
+        "clients",
+        "number of clients whose update was aggregated in the round",
+        title="cohort",
+        shown_in=("progress", "chart"),
+    ),
+    Metric(
+        "client_updates",
+        "clients",
+        "total number of client updates aggregated so far",
+        when=("buffered",),
+        shown_in=("progress", *DETAIL),
+    ),
     Metric("empty_round", "0/1", "1 if no client update was aggregated in the round, otherwise 0"),
-    Metric("num_invited", "clients", "number of clients that were selected to train", title="invited clients"),
+    Metric(
+        "num_invited",
+        "clients",
+        "number of clients that were selected to train",
+        title="invited clients",
+        shown_in=CHART,
+    ),
     Metric("num_crashed", "clients", "number of selected clients whose training failed", title="failed clients"),
     Metric(
         "num_late", "clients", "number of selected clients that missed the deadline", when=CLOCK, title="late clients"

@@ -5,11 +5,23 @@ Other task metrics are reported per cluster in the same way as accuracy.
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import CLUSTERS, Metric, define_multi_valued_metric, define_per_cluster_metrics
+from fedsim.metrics.metric import (
+    CLUSTERS,
+    DETAIL,
+    Metric,
+    define_multi_valued_metric,
+    define_per_cluster_metrics,
+)
 from fedsim.task.metrics.accuracy import Accuracy
 
 METRICS = (
-    Metric("num_clusters", "1", "number of clusters (server models) that have at least one client", when=CLUSTERS),
+    Metric(
+        "num_clusters",
+        "1",
+        "number of clusters (server models) that have at least one client",
+        when=CLUSTERS,
+        shown_in=DETAIL,
+    ),
     define_multi_valued_metric(
         "cluster_loss",
         "1",
@@ -17,6 +29,8 @@ METRICS = (
         "lower",
         CLUSTERS,
         title="test loss of each cluster's model",
+        shown_in=DETAIL,
+        model="global",
     ),
     define_multi_valued_metric(
         "cluster_distance",
@@ -25,6 +39,8 @@ METRICS = (
         "lower",
         CLUSTERS,
         title="distance of each cluster's model to the optimum",
+        shown_in=DETAIL,
+        model="global",
     ),
     *define_per_cluster_metrics(Accuracy()),
 )

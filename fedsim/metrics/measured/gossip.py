@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Facts, Metric, define_multi_valued_metric
+from fedsim.metrics.metric import CHART, DETAIL, RESULT, Facts, Metric, define_multi_valued_metric
 
 GRAPH_SENDERS, GRAPH_RECEIVERS = "graph_senders", "graph_receivers"
 """The vectors in which an evaluation records the edges of its round's graph."""
@@ -17,12 +17,15 @@ def _define_client_accuracy_metric(suffix: str, statistic: str) -> Metric:
     title = f"test accuracy, {statistic} over nodes"
     if suffix == "std":
         return Metric("node_accuracy_std", "1", meaning, "lower", NODES, title=title)
-    return Metric(f"node_accuracy_{suffix}", "1", meaning, "higher", NODES, most=1, title=title)
+    outputs = RESULT if suffix == "mean" else DETAIL
+    return Metric(f"node_accuracy_{suffix}", "1", meaning, "higher", NODES, most=1, title=title, shown_in=outputs)
 
 
 def _define_parameter_variance_metric(name: str, moment: str) -> Metric:
     meaning = f"variance of the weights in each tensor {moment}, averaged over clients"
-    return define_multi_valued_metric(name, "1", meaning, when=PEERS, title=f"variance of each tensor {moment}")
+    return define_multi_valued_metric(
+        name, "1", meaning, when=PEERS, title=f"variance of each tensor {moment}", shown_in=CHART
+    )
 
 
 METRICS = (
@@ -32,6 +35,7 @@ METRICS = (
         "mean squared distance of the clients' models from their average model",
         "lower",
         PEERS,
+        shown_in=RESULT,
     ),
     _define_client_accuracy_metric("mean", "mean"),
     _define_client_accuracy_metric("std", "standard deviation"),
@@ -47,6 +51,7 @@ METRICS = (
         "lower",
         PEERS,
         title="test loss, mean over nodes",
+        shown_in=RESULT,
     ),
     Metric(
         "spectral_gap",
@@ -55,6 +60,7 @@ METRICS = (
         "product of recent mixing matrices, per round",
         when=PEERS,
         signed=True,
+        shown_in=DETAIL,
     ),
     _define_parameter_variance_metric("variance_before", "before training"),
     _define_parameter_variance_metric("variance_trained", "after training"),

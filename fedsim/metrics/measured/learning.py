@@ -2,15 +2,35 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Facts, Metric, define_multi_valued_metric, define_test_metric
+from fedsim.metrics.metric import (
+    HEADLINE,
+    RESULT,
+    Facts,
+    Metric,
+    define_multi_valued_metric,
+    define_test_metric,
+)
 from fedsim.task import metrics as task
 
 OPTIMUM: Facts = ("optimum",)
 SERVER: Facts = ("server",)
 
 METRICS = (
-    Metric("train_loss", "1", "mean loss during local training, averaged over the round's participants", "lower"),
-    Metric("test_loss", "1", "loss of the global model on the test set; for `quadratic` data, the objective", "lower"),
+    Metric(
+        "train_loss",
+        "1",
+        "mean loss during local training, averaged over the round's participants",
+        "lower",
+        shown_in=("progress", "chart"),
+    ),
+    Metric(
+        "test_loss",
+        "1",
+        "loss of the global model on the test set; for `quadratic` data, the objective",
+        "lower",
+        shown_in=HEADLINE,
+        model="global",
+    ),
     *(define_test_metric(cls()) for cls in task.get_catalog().values()),
     Metric(
         "distance",
@@ -19,6 +39,8 @@ METRICS = (
         "lower",
         OPTIMUM,
         title="distance to the optimum",
+        shown_in=RESULT,
+        model="global",
     ),
     Metric("params_norm", "norm", "Euclidean norm of the global model's parameters", when=SERVER),
     define_multi_valued_metric(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Metric
+from fedsim.metrics.metric import HEADLINE, RESULT, Metric
 from fedsim.metrics.tenths import define_tenths
 
 METRICS = (
@@ -14,7 +14,18 @@ METRICS = (
         "lower",
         ("privacy",),
         title="largest epsilon",
+        shown_in=HEADLINE,
+        over_rounds="cumulative",
     ),
-    Metric("dp_epsilon_mean", "1", "the mean of the clients' epsilons", "lower", ("privacy",), title="mean epsilon"),
+    Metric(
+        "dp_epsilon_mean",
+        "1",
+        "the mean of the clients' epsilons",
+        "lower",
+        ("privacy",),
+        title="mean epsilon",
+        shown_in=RESULT,
+        over_rounds="cumulative",
+    ),
     define_tenths("dp_epsilon", "the mean of the clients' epsilons", "epsilon", ("privacy",)),
 )

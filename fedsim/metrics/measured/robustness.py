@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Metric
+from fedsim.metrics.metric import CHART, RESULT, Metric
 from fedsim.metrics.tenths import define_tenths
 
 METRICS = (
@@ -13,10 +13,24 @@ METRICS = (
         "lower",
         ("backdoor",),
         most=1.0,
+        shown_in=RESULT,
+        model="global",
     ),
-    Metric("num_attackers", "clients", "participants that attacked in the round", when=("attack",), title="attackers"),
     Metric(
-        "attackers_mean", "1", "mean of `num_attackers` over the rounds", when=("attack",), title="attackers per round"
+        "num_attackers",
+        "clients",
+        "participants that attacked in the round",
+        when=("attack",),
+        title="attackers",
+        shown_in=CHART,
+    ),
+    Metric(
+        "attackers_mean",
+        "1",
+        "mean of `num_attackers` over the rounds",
+        when=("attack",),
+        title="attackers per round",
+        shown_in=("terminal", "table"),
     ),
     Metric(
         "attacker_weight",
@@ -26,6 +40,7 @@ METRICS = (
         ("attack",),
         most=1.0,
         title="attackers' share of the weight",
+        shown_in=RESULT,
     ),
     Metric(
         "num_skipped",
@@ -34,7 +49,7 @@ METRICS = (
         when=("robust",),
         title="skipped step",
     ),
-    Metric("skipped_steps", "round", "sum of `num_skipped` over the rounds", "lower", ("robust",)),
+    Metric("skipped_steps", "round", "sum of `num_skipped` over the rounds", "lower", ("robust",), shown_in=RESULT),
     define_tenths(
         "weight",
         "the honest clients' share of the aggregation weight or of Krum's choices so far, under an attack or a robust "

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Facts, Metric, define_timing_metric
+from fedsim.metrics.metric import CHART, DETAIL, Facts, Metric, define_timing_metric
 
 CLOCK: Facts = ("clock",)
 PROBE: Facts = ("probe",)
 
 METRICS = (
-    Metric("virtual_s", "s", "simulated time at the end of the round", "lower", when=CLOCK, title="simulated time (s)"),
+    Metric(
+        "virtual_s",
+        "s",
+        "simulated time at the end of the round",
+        "lower",
+        when=CLOCK,
+        title="simulated time (s)",
+        shown_in=("progress", *DETAIL),
+    ),
     define_timing_metric("choose_s", "time to choose the round's clients"),
     define_timing_metric("send_s", "time to send the training tasks to the worker processes"),
     define_timing_metric("collect_s", "time spent waiting for the clients' replies, including their training"),
@@ -21,5 +29,5 @@ METRICS = (
     define_timing_metric("save_s", "time to write a checkpoint", column=False, when=("checkpoints",)),
     define_timing_metric("evaluate_s", "time to evaluate the global model"),
     define_timing_metric("probe_s", "time to estimate the update's bias and variance", column=False, when=PROBE),
-    define_timing_metric("round_s", "time from client selection to the end of the server step"),
+    define_timing_metric("round_s", "time from client selection to the end of the server step", shown_in=CHART),
 )

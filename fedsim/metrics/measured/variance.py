@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Facts, Metric, define_multi_valued_metric
+from fedsim.metrics.metric import CHART, Facts, Metric, define_multi_valued_metric
 
 SERVER: Facts = ("server",)
 MEMORIES: Facts = ("server", "memories")
@@ -26,6 +26,8 @@ METRICS = (
         "lower",
         SERVER,
         title="update variance over the cohort",
+        shown_in=("table", "chart"),
+        over_rounds="mean",
     ),
     Metric(
         "memory_age_mean",
@@ -34,6 +36,7 @@ METRICS = (
         "lower",
         MEMORIES,
         title="age of stored updates, mean",
+        shown_in=CHART,
     ),
     Metric(
         "memory_age_max",
@@ -42,6 +45,7 @@ METRICS = (
         "lower",
         MEMORIES,
         title="age of stored updates, maximum",
+        shown_in=CHART,
     ),
     Metric(
         "memory_drift",
@@ -66,6 +70,8 @@ METRICS = (
         "lower",
         SERVER,
         title="bias of the clients' aggregation weights",
+        shown_in=("table", "chart"),
+        over_rounds="cumulative",
     ),
     Metric(
         "weight_bias",
@@ -111,6 +117,8 @@ METRICS = (
         PROBE,
         signed=True,
         title="squared bias of the applied update",
+        shown_in=("table", "chart"),
+        over_rounds="mean",
     ),
     define_multi_valued_metric(
         "probe_variance",
@@ -120,9 +128,18 @@ METRICS = (
         PROBE,
         signed=True,
         title="variance of the applied update",
+        shown_in=("table", "chart"),
+        over_rounds="mean",
     ),
     define_multi_valued_metric(
-        "probe_bias2_exact", "norm^2", "`probe_bias2`, computed exactly from a formula", "lower", PROBE, signed=True
+        "probe_bias2_exact",
+        "norm^2",
+        "`probe_bias2`, computed exactly from a formula",
+        "lower",
+        PROBE,
+        signed=True,
+        shown_in=(),
+        over_rounds="mean",
     ),
     define_multi_valued_metric(
         "probe_variance_exact",
@@ -131,6 +148,8 @@ METRICS = (
         "lower",
         PROBE,
         signed=True,
+        shown_in=(),
+        over_rounds="mean",
     ),
     define_multi_valued_metric(
         "probe_error", "norm^2", "standard error of the estimate `probe_variance`", when=PROBE, signed=True

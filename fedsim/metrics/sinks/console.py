@@ -8,8 +8,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.metrics.declarations import is_shown, select_metrics
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
-from fedsim.metrics.registry import get_display_name, get_metric_or_placeholder
+from fedsim.metrics.registry import METRICS, get_display_name, get_metric_or_placeholder
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.tenths import collect_tenths, is_tenth
 from fedsim.privacy.description import describe_epsilon_by_probability, describe_guarantee
@@ -121,15 +122,10 @@ class ConsoleSink(Sink):
             parts["virtual_s"] = f"simulated {values['virtual_s']:,.1f} s"
         if "client_updates" in values:
             parts["client_updates"] = f"updates {values['client_updates']:,.0f}"
-        for name, form in (
-            ("cohort_size", f"<{len(str(clients))}.0f"),
-            ("train_loss", "<8.4g"),
-            ("test_loss", "<8.4g"),
-            ("test_accuracy", ".4f"),
-            ("dp_epsilon", ".3g"),
-        ):
-            if name in values:
-                parts[name] = f"{get_display_name(name)} {values[name]:{form}}"
+        forms = {"cohort_size": f"<{len(str(clients))}.0f", "test_accuracy": ".4f", "dp_epsilon": ".3g"}
+        for name, metric in list(METRICS.items()):
+            if name in values and name not in parts and is_shown(metric, "progress"):
+                parts[name] = f"{metric.display_name} {values[name]:{forms.get(name, '<8.4g')}}"
         if len(self._round_times) == 2:
             (first, began), (reached, now) = self._round_times
             if now > began and first < reached:
@@ -144,7 +140,7 @@ class ConsoleSink(Sink):
         parts = self._build_progress_line_fields(latest, {**self._latest, **self._evaluated})
         width = self._console.width - 1  # some terminals wrap when the last column is used
         shown: list[str] = []
-        for name in PROGRESS_PRIORITY:
+        for name in dict.fromkeys([*PROGRESS_PRIORITY, *parts]):
             if name in parts and sum(len(parts[k]) + 2 for k in (*shown, name)) - 2 <= width:
                 shown.append(name)
         self._erase_progress()
@@ -209,15 +205,15 @@ def format_run_result(
     incomplete = (end.summary.get("judged") or {}).get("global_model") == "incomplete"
     detail = _DETAIL_IF_PRIVATE if incomplete else _DETAIL
     shown = {name: value for name, value in final.items() if not detail.fullmatch(name) and not is_tenth(name)}
-    table = {get_display_name(name): f"{value:.6g}" for name, value in shown.items()}
+    table = {get_display_name(name): f"{value:.6g}" for name, value in shown.items() if not _is_hidden(name)}
     if privacy := end.summary.get("privacy"):
         table |= describe_guarantee(privacy)
         if "dp_epsilon_by_tenth.1" not in final:
             table |= describe_epsilon_by_probability(privacy)
     totals = _select_numeric_metrics(latest)
-    table |= {
-        get_display_name(name): f"{totals[name]:,.8g}" for name in ("virtual_s", "client_updates") if name in totals
-    }
+    for name in reversed(select_metrics(totals.keys() - final.keys(), "terminal")):
+        if not is_tenth(name):
+            table[get_display_name(name)] = f"{totals[name]:,.8g}"
     if staleness := end.summary.get("staleness"):
         median, high, maximum = (staleness["percentiles"][percentile] for percentile in (50, 95, 100))
         table["staleness"] = f"mean {staleness['mean']:.3g}, median {median}, 95th percentile {high}, maximum {maximum}"
@@ -242,6 +238,11 @@ def format_run_result(
     if "run" in table:  # other commands accept the id or the name, and the name may be long
         table["run"] = shorten_text(table["run"], TERMINAL_WIDTH - len("    ") - width)
     return lines + [f"  {name:<{width}}  {value}" for name, value in table.items()] + _format_tenths(final)
+
+
+def _is_hidden(name: str) -> bool:
+    outputs = get_metric_or_placeholder(name).shown_in
+    return outputs is not None and "terminal" not in outputs
 
 
 def _format_tenths(final: Mapping[str, float]) -> list[str]:

@@ -53,9 +53,16 @@ export function formatDateTime(time) {
   return new Date(time * 1000).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "short" });
 }
 
+const titles = new Map(Object.entries(TITLES));
+
+// Learn the titles of custom metrics, which only their runs know.
+export function addTitles(metrics) {
+  for (const [name, { title }] of Object.entries(metrics)) titles.set(name, title);
+}
+
 export function metricName(metric) {
   const [name, ...tag] = metric.split(".");
-  const label = TITLES[name] ?? name.replaceAll("_", " "); // custom metrics have no title
+  const label = titles.get(name) ?? name.replaceAll("_", " ");
   return tag.length && tag[0] !== "this" ? `${label}, ${tag.join(".")}` : label;
 }
 

@@ -1,12 +1,15 @@
 // The charts on a run's page and their metrics. A panel is titled after its first metric.
 import { Chart, band, color, withOpacity, line, cssVariable } from "./charts.js";
 import { metricName, seconds, metricTitle } from "./format.js";
-import { TITLES } from "./words.js";
 
 const globalModelPanel = (metric) => ({ hint: "global model on each client's data; band: 10th to 90th percentile", metrics: [`client_${metric}_mean`, `client_${metric}_worst_decile`, `client_${metric}_held_out`], band: [`client_${metric}_q10`, `client_${metric}_q90`] });
 const personalModelPanel = (metric) => ({ hint: "each client's own model on its data; band: 10th to 90th percentile", metrics: [`personal_${metric}_mean`, `personal_${metric}_worst_decile`, `last_seen_${metric}_mean`, `personal_${metric}_never_seen`, `personal_${metric}_held_out`], band: [`personal_${metric}_q10`, `personal_${metric}_q90`] });
 const PERCENT = { tickformat: ".0%", minallowed: 0, maxallowed: 1 };
 
+// These metrics are an axis, or part of a panel about all clients.
+const WITHOUT_PANEL = /^(virtual_s|client_updates|node_accuracy_.+|(client|personal|last_seen)_.+_(sd|q\d+|p\d+|worst_decile|seen|held_out|absent))$/;
+
+// The panels that combine metrics or need a certain axis. Every other metric that declares a chart gets its own.
 const PANELS = [
   { ...personalModelPanel("accuracy"), yaxis: PERCENT },
   { hint: "global model on the test set", metrics: ["test_accuracy"], yaxis: PERCENT },
@@ -32,6 +35,7 @@ const PANELS = [
   { hint: "mean squared distance of the nodes' models from their mean", metrics: ["consensus_distance"], log: true },
   { hint: "averaging dissimilar models shrinks the weights", family: "variance_merged", log: true },
   { family: "variance_trained", log: true },
+  { family: "variance_before", log: true },
   { metrics: ["round_s"], log: false, yaxis: { rangemode: "tozero" } },
 ];
 
@@ -40,15 +44,16 @@ export function linePanels(run, series, view) {
   const entries = PANELS.map((panel) => ({ panel, chart: null }));
   return (container) => {
     let added = false;
-    // Each task metric and each plugin's metric gets its own panel, placed before the loss.
     for (const name of series.keys()) {
       const tenths = name.match(/^(.+_by_tenth)\.1$/)?.[1];
       if (tenths && !entries.some((one) => one.panel.family === tenths)) entries.splice(-1, 0, { panel: { family: tenths, isByTenth: true }, chart: null });
       const perClient = name.match(/^(client|personal|last_seen)_(.+)_mean$/);
-      const custom = !Object.hasOwn(TITLES, name) && !/\.|^(client|personal|last_seen|cluster|test)_/.test(name);
-      if (!(perClient || custom || name.startsWith("test_")) || entries.some((one) => one.panel.metrics?.includes(name))) continue;
+      const [base, tag] = name.split(".");
+      if (base.endsWith("_by_tenth") || WITHOUT_PANEL.test(base) || entries.some(({ panel }) => panel.metrics?.includes(name) || panel.family === base)) continue;
+      let panel = { hint: view.charts[base]?.hint, ...(tag ? { family: base } : { metrics: [name] }) };
+      if (perClient) panel = (perClient[1] === "client" ? globalModelPanel : personalModelPanel)(perClient[2]);
       const loss = entries.findIndex((one) => one.panel.metrics?.includes("test_loss"));
-      entries.splice(loss, 0, { panel: { log: false, ...(perClient ? (perClient[1] === "client" ? globalModelPanel : personalModelPanel)(perClient[2]) : { hint: custom ? "reported by a plugin" : "global model on the test set", metrics: [name] }) }, chart: null });
+      entries.splice(loss, 0, { panel: { log: false, ...panel }, chart: null });
     }
     for (const one of entries) {
       const names = listPanelMetrics(one.panel, series);

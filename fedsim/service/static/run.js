@@ -1,6 +1,6 @@
 // The page of one run. It receives a snapshot and then new rounds as they finish.
 import { announce, fetchJson, errorNotice, h, showConnectionState } from "./dom.js";
-import { formatAge, formatMetricValue, metricName, formatDateTime, formatNumber, progressBar, seconds, statusBadge, metricTitle, formatInteger } from "./format.js";
+import { addTitles, formatAge, formatMetricValue, metricName, formatDateTime, formatNumber, progressBar, seconds, statusBadge, metricTitle, formatInteger } from "./format.js";
 import { clientPanels, graphPanel, participationPanel, linePanels, phasePanel, privacyPanel, stalenessPanel } from "./panels.js";
 
 const MAX_POINTS = 2500;
@@ -36,7 +36,7 @@ export function showRun(main, id) {
     const phases = phasePanel(id, latest);
     const panels = h("div", { className: "panels" });
     const notices = h("details", { className: "card", hidden: true });
-    const view = { x: "round" };
+    const view = { x: "round", charts: {} };
     const draw = linePanels(id, series, view);
     const drawClients = clientPanels(id);
     let staleness = null;
@@ -93,6 +93,7 @@ export function showRun(main, id) {
 
     function applyUpdate(message) {
       Object.assign(run, { status: message.status, round: message.round, updated: message.updated });
+      addTitles(Object.assign(view.charts, message.charts));
       for (const [name, { round, value }] of Object.entries(message.series ?? {})) {
         const known = series.get(name);
         if (!known) { series.set(name, { round, value }); continue; }
@@ -135,9 +136,13 @@ export function showRun(main, id) {
     closers.push(() => clearTimeout(waiting));
 
     async function loadClientScores() {
-      if (![...series.keys()].some((name) => name.startsWith("client_"))) return;
+      if (![...series.keys()].some((name) => /^(client|personal)_/.test(name))) return;
       const scores = await fetchJson(`${address}/client-scores`).catch(() => null);
-      if (!closed && scores) drawClients(panels, scores.content);
+      if (closed || !scores) return;
+      if (run.summary.judged?.global_model === "incomplete") {
+        for (const plot of scores.content.views) plot.curves = plot.curves.filter((curve) => curve.model !== "client");
+      }
+      drawClients(panels, scores.content);
     }
 
     async function loadGraph() {

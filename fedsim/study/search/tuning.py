@@ -11,15 +11,14 @@ from dataclasses import dataclass, is_dataclass, replace
 from itertools import islice, product
 from math import nan, prod
 from operator import index
-from pathlib import Path
 from typing import Any, SupportsIndex
 
 import numpy as np
 
 from fedsim.analysis.comparison import ComparedRun
 from fedsim.analysis.frames import load_run
-from fedsim.analysis.per_client import get_global_model_metric
 from fedsim.analysis.run_result import RunResult
+from fedsim.analysis.run_set import get_global_model_metric
 from fedsim.analysis.tables import format_settings
 from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
 from fedsim.core import FedsimError, Problem, ScenarioError
@@ -29,11 +28,9 @@ from fedsim.scenario import Scenario, convert_to_yaml_value, override, parse_yam
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.error_messages import did_you_mean, format_value
 from fedsim.scenario.loading import MAX_RUNS
-from fedsim.study.copied_runs import copy_finished_runs
-from fedsim.study.run_execution import PlannedRun, split_finished_and_pending_runs
+from fedsim.study.run_execution import JobsByIndex, PlannedRun
+from fedsim.study.runner import StudyRunner
 from fedsim.study.search.optimized_metric import remove_early_stopping_target
-from fedsim.study.workers import run_study_jobs
-from fedsim.system.signals import StopSignals
 
 TUNING_FOLDER = "tuning"
 """The subfolder of a comparison that holds the tuning runs and their database."""
@@ -287,20 +284,11 @@ def _get_by_dotted_key(config: Any, key: str) -> Any:
 
 
 def run_grid_search(
-    grid: TuningGrid,
-    parent: Path,
-    *,
-    last: int,
-    parallel: int | None,
-    lanes: bool,
-    overwrite: bool,
-    signals: StopSignals,
-    on_result: Callable[[ComparedRun], None] | None,
-    on_progress: Callable[[str], None] | None,
+    grid: TuningGrid, runner: StudyRunner, last: int, on_result: Callable[[ComparedRun], None]
 ) -> tuple[GridSearchResults, dict[str, Scenario]]:
     """Run the grid search that precedes a comparison. Return its results and the best scenario for each method.
 
-    The runs go into a subfolder of `parent`. Runs that already finished there are reused.
+    The runs go into a subfolder of the study. Runs that already finished there are reused.
 
     Raises
     ------
@@ -309,24 +297,16 @@ def run_grid_search(
     """
     plan = grid.planned_runs
     runs = [item for _, item in plan]
-    results, jobs = split_finished_and_pending_runs(parent / TUNING_FOLDER, runs, overwrite=overwrite)
-    results |= copy_finished_runs(runs, jobs)
+
+    def start(finished: dict[int, RunResult], _: JobsByIndex) -> None:
+        reused_note = f", {len(finished)} of them finished before" if finished else ""
+        runner.report(f"tuning {', '.join(grid.request.axes)}: {len(runs)} runs{reused_note}")
 
     def record(index: int, outcome: RunResult) -> None:
-        results[index] = outcome
-        if on_result is not None:
-            point = plan[index][0]
-            on_result(
-                ComparedRun(f"{point.label}, {format_settings(point.values)}", runs[index].scenario.seed, outcome)
-            )
+        point, run = plan[index]
+        on_result(ComparedRun(f"{point.label}, {format_settings(point.values)}", run.scenario.seed, outcome))
 
-    if on_progress is not None:
-        reused_note = f", {len(results)} of them finished before" if results else ""
-        on_progress(f"tuning {', '.join(grid.request.axes)}: {len(runs)} runs{reused_note}")
-    run_study_jobs(
-        jobs, parallel, lanes=lanes, signals=signals, on_result=record, allow_in_process=True, on_progress=on_progress
-    )
-    outcomes = [results[index] for index in range(len(plan))]
+    outcomes = replace(runner, folder=runner.folder / TUNING_FOLDER).run(runs, start, record)
     _raise_if_runs_failed(plan, outcomes)
     metric = grid.request.metric or _choose_default_tuning_metric(outcomes)
     final_values = [_read_final_metric_values(outcome, metric, last) for outcome in outcomes]
@@ -345,9 +325,8 @@ def run_grid_search(
         label: next(point.comparison_scenario for point, item in zip(grid.points, tried, strict=True) if item is picked)
         for label, picked in result.best_settings_by_method.items()
     }
-    if on_progress is not None:
-        for line in result.summary_lines:
-            on_progress(line)
+    for line in result.summary_lines:
+        runner.report(line)
     return result, best
 
 

@@ -1,0 +1,205 @@
+"""Groups of runs with a baseline. Comparisons, reports, tables, figures and the REST API are views of this model.
+
+A group counts the latest successful run of each seed. If none succeeded, it has no numbers, but its curves are drawn.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from math import nan
+
+import numpy as np
+
+from fedsim.analysis.confidence_bands import ConfidenceBand, compute_confidence_band
+from fedsim.analysis.figures import ForestPlot, MetricSubplot
+from fedsim.analysis.paired_statistics import Paired
+from fedsim.analysis.per_client import build_client_score_plots, note_training_examples, read_client_scores
+from fedsim.analysis.privacy import build_privacy_plots, build_privacy_tables
+from fedsim.analysis.run_grouping import label_groups
+from fedsim.analysis.run_set import RecordedRun, RunSet, get_global_model_metric, pick_run_per_seed
+from fedsim.analysis.staleness import build_staleness_panels
+from fedsim.analysis.tables import TextTable
+from fedsim.analysis.tenths import Summaries, build_tenth_plots, build_tenth_tables
+from fedsim.analysis.training_budgets import (
+    BUDGET_METRICS,
+    TrainingBudgetCurves,
+    add_time_and_update_count_plots,
+    build_budget_curves,
+)
+from fedsim.metrics.declarations import select_metrics
+from fedsim.metrics.metric import Reduction
+from fedsim.metrics.registry import get_metric_bounds
+from fedsim.store.queries import Series
+
+
+def reduce_curve(curve: Series, how: Reduction, last: int = 1) -> float:
+    """Return a run's one number for a metric. Round 0 is the untrained model, and counts only if it is all there is.
+
+    >>> [reduce_curve((np.arange(4), np.array([0.0, 1, 2, 6])), how, 2) for how in ("final", "mean", "cumulative")]
+    [4.0, 3.0, 6.0]
+    """
+    rounds, values = curve
+    if rounds[-1] == 0:
+        return nan if how == "mean" else float(values[-1])
+    trained = values[rounds > 0]
+    count = {"final": last, "mean": len(trained), "cumulative": 1}[how]
+    return float(trained[-count:].mean())
+
+
+@dataclass(frozen=True)
+class Results:
+    """Runs in groups that differ only in the seed.
+
+    Attributes
+    ----------
+    runs : all runs, and the source of their metrics.
+    groups : the runs by label.
+    baseline : the label that the others are compared with. The default is the first.
+    last : the number of final evaluations to average.
+    any_data : as in `RecordedRun.choose_metric`.
+    """
+
+    runs: RunSet
+    groups: Mapping[str, Sequence[RecordedRun]]
+    baseline: str | None = None
+    last: int = 1
+    any_data: bool = False
+
+    @classmethod
+    def from_repeats(cls, runs: RunSet, prefix: str = "") -> Results:
+        """Group runs by their settings. The labels leave out a `prefix` of the runs' names."""
+        groups = runs.group_repeats()
+        labels = label_groups([[run.row for run in group] for group in groups], prefix)
+        return cls(runs, dict(zip(labels, groups, strict=True)))
+
+    @cached_property
+    def counted(self) -> dict[str, dict[int, RecordedRun]]:
+        """The runs in the statistics, by label and seed."""
+        return {label: pick_run_per_seed(run for run in runs if run.succeeded) for label, runs in self.groups.items()}
+
+    @cached_property
+    def drawn(self) -> dict[str, dict[int, RecordedRun]]:
+        """The runs in the curves, by label and seed."""
+        return {label: self.counted[label] or pick_run_per_seed(runs) for label, runs in self.groups.items()}
+
+    def describe_excluded(self, label: str) -> str:
+        """Count a group's runs that are not in the statistics, as in "1 failed, 2 superseded"."""
+        excluded = (run for run in self.groups[label] if self.counted[label].get(run.seed) is not run)
+        counts = Counter("superseded" if run.succeeded else run.row.status for run in excluded)
+        return ", ".join(f"{count} {status}" for status, count in counts.items())
+
+    @cached_property
+    def paper_names(self) -> dict[str, str]:
+        """Each group's name in figures. A group keeps its label if that name is not unique."""
+        names = self.runs.name_series()
+        short = {label: names.get(runs[0].row.run, label) for label, runs in self.groups.items()}
+        uses = Counter(short.values())
+        return {label: text if uses[text] == 1 else label for label, text in short.items()}
+
+    def list_table_metrics(self, requested: Sequence[str] = ()) -> list[str]:
+        """Return the metrics that declare a table or are `requested`, if a run has a meaningful value of them."""
+        known = [name for name in requested if self.runs.has_metric(name)]
+        names = select_metrics(self.runs.metrics, "table", self.runs.define, known)
+        self.runs.read_curves([*names, *map(get_global_model_metric, names), *BUDGET_METRICS])  # Read each file once.
+        return [name for name in names if any(self.read_curve(run, name) for run in self.runs.runs)]
+
+    def get_title(self, metric: str) -> str:
+        """Return a metric's name, with a note if it was measured on training examples."""
+        summaries = ({"judged": run.client_evaluation} for runs in self.groups.values() for run in runs)
+        return self.runs.get_title(metric) + note_training_examples(metric, summaries)
+
+    def read_curve(self, run: RecordedRun, metric: str) -> Series | None:
+        """Return a run's (rounds, values), or None if the metric is not measured."""
+        name = run.choose_metric(metric, any_data=self.any_data)
+        return None if name is None else self.runs.read_curves([name]).get((run.row.run, name))
+
+    def read_curves(self, metric: str, label: str, *, drawn: bool = False) -> dict[int, Series]:
+        """Return the curves of a group's counted or drawn runs, by seed."""
+        runs = (self.drawn if drawn else self.counted)[label]
+        return {seed: curve for seed, run in runs.items() if (curve := self.read_curve(run, metric))}
+
+    def read_values(self, metric: str, label: str, how: Reduction | None = None) -> dict[int, float]:
+        """Return one number per seed. By default, the metric declares how its curve is reduced."""
+        how = how or self.runs.define(metric).over_rounds
+        return {seed: reduce_curve(curve, how, self.last) for seed, curve in self.read_curves(metric, label).items()}
+
+    def compare(self, metric: str, how: Reduction | None = None) -> Paired:
+        """Return the groups' means and their paired differences to the baseline."""
+        values = {label: self.read_values(metric, label, how) for label in self.groups}
+        return Paired(values, self.baseline or next(iter(self.groups)))
+
+    def compute_band(
+        self, metric: str, label: str, kind: str = "ci", max_points: int | None = None, *, smooth: bool = False
+    ) -> ConfidenceBand:
+        """Return a group's mean curve and its band.
+
+        With `smooth`, each point is the final value that a run would have had if it had ended there. The curve then
+        ends at the table's number.
+        """
+        curves = [*self.read_curves(metric, label, drawn=True).values()]
+        if smooth and self.runs.define(metric).over_rounds != "cumulative":
+            curves = [_smooth(curve, self.last) for curve in curves]
+        is_finished = bool(self.counted[label])
+        band = compute_confidence_band(
+            curves, max_points=max_points, is_finished=is_finished, kind=kind, keep_last=smooth
+        )
+        return band.clip_to_range(*get_metric_bounds(metric))
+
+    def compute_bands(self, metric: str, kind: str, max_points: int) -> dict[str, ConfidenceBand]:
+        """Return the mean curve of each group that has the metric."""
+        bands = {label: self.compute_band(metric, label, kind, max_points) for label in self.groups}
+        return {label: band for label, band in bands.items() if len(band.rounds)}
+
+    def build_budget_curves(self, metric: str) -> list[TrainingBudgetCurves]:
+        """Return a metric over simulated time and over client updates, if all runs simulate time."""
+        return build_budget_curves(metric, [*self.groups], self._read_budget_curves)
+
+    def _read_budget_curves(self, metric: str, label: str) -> dict[int, Series]:
+        return self.read_curves(metric, label, drawn=len(self.runs.runs) == 1)
+
+    @cached_property
+    def summaries(self) -> Summaries:
+        """The summaries of the drawn runs, by label."""
+        return {label: [run.row.summary for run in runs.values()] for label, runs in self.drawn.items()}
+
+    def build_feature_tables(self) -> list[TextTable]:
+        """Return the tables that are not one number per run."""
+        return [*build_privacy_tables(self.summaries), *build_tenth_tables(self.summaries)]
+
+    def add_feature_panels(
+        self, panels: list[MetricSubplot | ForestPlot], budgets: list[TrainingBudgetCurves]
+    ) -> list[MetricSubplot | ForestPlot]:
+        """Extend the curves over rounds with the plots against time, staleness and the clients."""
+        return [
+            *add_time_and_update_count_plots(panels, budgets, self._read_budget_curves, [*self.groups]),
+            *build_staleness_panels(self.summaries),
+            *self._build_client_score_plots(),
+            *build_tenth_plots(self.summaries),
+            *build_privacy_plots(self.summaries),
+        ]
+
+    def _build_client_score_plots(self) -> list[MetricSubplot]:
+        scores = {}
+        for store, runs in self.runs.open_databases():
+            for run in runs:
+                if store is not None and (evaluation := read_client_scores(store, run.row.run)):
+                    scores[run] = evaluation[1]
+                    if run.client_evaluation.get("global_model") == "incomplete":
+                        values = {kind: value for kind, value in scores[run].values.items() if kind != "client"}
+                        scores[run] = replace(scores[run], values=values)
+        return build_client_score_plots(
+            {label: [scores[run] for run in runs.values() if run in scores] for label, runs in self.drawn.items()}
+        )
+
+
+def _smooth(curve: Series, window: int) -> Series:
+    rounds, values = curve
+    trained = values[rounds > 0]
+    if window == 1 or not len(trained):
+        return curve
+    sums = np.convolve(trained, np.ones(min(window, len(trained))))[: len(trained)]
+    means = sums / np.minimum(np.arange(1, len(trained) + 1), window)
+    return rounds, np.concatenate([values[rounds == 0], means])
