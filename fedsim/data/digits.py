@@ -24,6 +24,7 @@ from fedsim.data.partitioned import (
     partition_examples,
 )
 from fedsim.data.partitions import IID, AnyPoolPartition
+from fedsim.data.reading.content_order import ExampleOrder, order_examples
 from fedsim.data.reading.normalization import Normalization, normalize_data
 
 _NUM_IMAGES = 1797
@@ -49,6 +50,8 @@ class Digits(DatasetConfig):
     the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
+    order: ExampleOrder = field(default="file", metadata=ADDED_LATER)
+    """`content` sorts the training and the test examples, so that copies in any order give the same results."""
     channels: ClassVar[int] = 1
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
@@ -66,7 +69,7 @@ class Digits(DatasetConfig):
         # The data file is read directly, because importing scikit-learn would be slow.
         table = _load_table(_find_bundled_file())
         x = table[:, :64].astype(np.uint8).reshape(-1, 1, 8, 8)
-        y = table[:, 64].copy()
+        x, y = order_examples(self.order, x, table[:, 64].copy())
         train = hold_out_stratified_test_set(y, self.test_fraction, seed)
         # Pixel values range from 0 to 16.
         partitioned = partition_examples(x, y, self.partition, self.clients, 10, seed=seed, train=train, divisor=16.0)

@@ -30,6 +30,7 @@ from fedsim.data.reading.arrays import (
     find_unscaled_pixel_problems,
     partition_arrays,
 )
+from fedsim.data.reading.content_order import ExampleOrder, order_examples
 from fedsim.data.reading.normalization import Normalization, normalize_data
 from fedsim.data.reading.npz_headers import FILE_READ_ERRORS, read_array_headers
 from fedsim.data.reading.npz_values import find_first_nonfinite, looks_like_pixels
@@ -63,6 +64,8 @@ class Npz(DatasetConfig):
     the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
+    order: ExampleOrder = field(default="file", metadata=ADDED_LATER)
+    """`content` sorts the training and the test examples, so that copies in any order give the same results."""
 
     layout: ImageLayout | None = field(default=None, metadata=ADDED_LATER)
     """The axis order of the images in the file. With channels_last, the channels are moved to the front."""
@@ -152,6 +155,13 @@ class Npz(DatasetConfig):
         if column and not began_before_format(3):
             column.append(f"{self._client_column}_test")
         arrays, names = _read_arrays(path, ["x", "y", "x_test", "y_test", *column])
+        for features, *others in (["x", "y", *column[:1]], ["x_test", "y_test", *column[1:]]):
+            if features in arrays:
+                # An array of another length is reported below.
+                keys = [
+                    key for key in (features, *others) if np.shape(arrays.get(key, 0))[:1] == (len(arrays[features]),)
+                ]
+                arrays.update(zip(keys, order_examples(self.order, *(arrays[key] for key in keys)), strict=True))
         partitioned = partition_arrays(
             drop_masked_labels(convert_to_channels_first(arrays, self.layout)),
             str(path),

@@ -17,6 +17,7 @@ from fedsim.data.feature_shift import FeatureShift, rotate
 from fedsim.data.partitions.assignment import NO_CLIENT, Ints, group_examples_by_client, shuffle_examples_within_groups
 from fedsim.data.partitions.config import PooledDataPartition
 from fedsim.data.partitions.division import Division, Pool
+from fedsim.data.partitions.indices import find_indices
 
 Features = npt.NDArray[np.float32] | npt.NDArray[np.uint8] | npt.NDArray[np.int64]
 
@@ -231,10 +232,13 @@ def partition_examples(
     test : the test features and targets. By default, the examples that are not in `train` form the test set.
     domains : the domains of all examples, for the partition `domains`.
     """
+    if test is None and domains is None and (fixed := find_indices(partition)) is not None:
+        listed = np.flatnonzero(fixed.read_owners(len(y), clients) != NO_CLIENT)
+        train = listed if len(listed) < len(y) else train
     rows = np.arange(len(y)) if train is None else train
     labels: Any = y if train is None else y[train]
     pool = Pool(labels, classes) if domains is None else Pool(labels, classes, domains.rows[rows], domains.names)
-    division = partition.divide(pool, clients, seed)
+    division = partition.divide(replace(pool, rows=rows, num_rows=len(y)), clients, seed)
     owners = division.owners
     # Select the test set here, because training examples without a client must not become test examples.
     if test is None:

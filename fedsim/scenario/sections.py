@@ -42,6 +42,9 @@ class EvaluationConfig:
     test example belongs to a client, the training examples are used, with a warning.
     The task's first metric is reported as client_<metric>_mean, _sd, _q10, _q50, _q90 and _worst_decile. It is also
     reported by decile of the participation probability, from _p1 (least available) to _p10."""
+    client_weights: Literal["uniform", "examples"] = field(default="uniform", metadata=ADDED_LATER)
+    """How clients count in the metrics that end in _mean. With `examples`, an accuracy is that of all their test
+    examples together, as PFLlib reports it."""
     personal_epochs: Count | None = field(default=None, metadata=ADDED_LATER)
     """Fine-tune a copy of the model on each client's data for this many epochs, and report its metrics as
     personal_<metric>_mean and so on. Fine-tuning starts from the global model, or from the client's personal model if

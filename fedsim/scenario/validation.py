@@ -17,6 +17,7 @@ from fedsim.core import Problem, ScenarioError, Strategy
 from fedsim.core.config.annotations import get_container_item_type, get_union_members
 from fedsim.core.config.key_aliases import resolve_field_name
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.data.partitions.indices import Indices, find_indices
 from fedsim.plugins.errors import InvalidPluginError, PluginError, running_user_code
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
 from fedsim.plugins.reference import PythonObjectInScenario
@@ -165,7 +166,11 @@ def validate_config(
     if issubclass(cls, PluginConfig):  # A plugin's config class already holds its reference.
         known = {name: key for name, key in known.items() if name != cls.key}
         node = MappingNode({name: entry for name, entry in node.entries.items() if name != cls.key}, node.location)
+    if {"clients", "partition"} <= known.keys():
+        node = _add_clients_of_split_file(node, known["partition"], report.folder)
     values, valid = validate_section_keys(node, known, path, key, report, others=others)
+    if cls is Indices:
+        values["folder"] = report.folder
     if any(value is INVALID for value in values.values()) or any(
         spec.required and name not in values for name, spec in known.items()
     ):
@@ -184,6 +189,25 @@ def validate_config(
         subpath = tuple(filter(None, name.split(".")))
         report.add_problem(find_yaml_node_or_ancestor(node, subpath).location, (*path, *subpath), message)
     return config if valid and not problems else INVALID
+
+
+def _add_clients_of_split_file(data: MappingNode, partition: ConfigKeySpec, folder: str) -> MappingNode:
+    """Fill in `data.clients` if the partition `indices` sets it."""
+    inner = entry = data.entries.get("partition")
+    while inner is not None and isinstance(inner.node, MappingNode) and "of" in inner.node.entries:
+        inner = inner.node.entries["of"]
+    kind = None if inner is None else find_yaml_node_or_ancestor(inner.node, ("kind",))
+    if entry is None or "clients" in data.entries or getattr(kind, "value", None) != "indices":
+        return data
+    config = validate_yaml_node(
+        entry.node, partition.annotation, (), entry.key_location, ValidationContext(folder=folder)
+    )
+    fixed = find_indices(config)
+    if fixed is None and config is not INVALID:
+        return data
+    # An invalid partition is reported by the caller, and `clients` is not at fault then.
+    count = ScalarNode(1 if fixed is None else fixed.count_clients(), entry.key_location)
+    return MappingNode({**data.entries, "clients": MappingEntry(entry.key_location, count)}, data.location)
 
 
 def _attribute_errors_to_plugin(cls: type) -> AbstractContextManager[None]:

@@ -90,7 +90,7 @@ def scenario(name: str, **keys: Any) -> Any:
     return from_dict({"name": "s", "rounds": 1, "data": {"dataset": name, "clients": 2, **keys}, "model": "linear"}, {})
 
 
-PUBLISHED = ["cifar10", "cifar100", "emnist", "fashion-mnist", "mnist", "svhn", "tiny-imagenet"]
+PUBLISHED = ["cifar10", "cifar100", "emnist", "fashion-mnist", "heart-disease", "mnist", "svhn", "tiny-imagenet"]
 
 
 def test_all_mirrors_but_that_of_svhn_use_https() -> None:

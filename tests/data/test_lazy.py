@@ -111,7 +111,7 @@ PARTITIONS: dict[str, dict[str, Any]] = {
 
 
 # These two read an attribute of the dataset. The next test and test_shifts.py cover them.
-@pytest.mark.parametrize("kind", sorted(get_catalog().keys() - {"natural", "domains"}))
+@pytest.mark.parametrize("kind", sorted(get_catalog().keys() - {"natural", "domains", "indices"}))
 def test_every_partition_equals_that_of_data_in_memory(kind: str) -> None:
     assert_same_examples(
         section(Pictures(240), clients=4, partition={"kind": kind, **PARTITIONS.get(kind.replace("_", "-"), {})})

@@ -48,7 +48,8 @@ any_partition = st.one_of(
 
 def test_the_catalog_lists_every_partition() -> None:
     assert list(partitions.get_catalog()) == [
-        *("classes", "dirichlet", "domains", "feature_noise", "fraction", "iid", "label_noise", "label_shares"),
+        *("classes", "dirichlet", "domains", "feature_noise", "fraction", "iid", "indices", "label_noise"),
+        "label_shares",
         *("label_swap", "long_tail", "natural", "quantity", "rotation", "shards", "similarity", "two_tier"),
     ]
 

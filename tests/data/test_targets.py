@@ -89,7 +89,7 @@ def test_binary_targets_must_be_between_0_and_1() -> None:
 
 
 # Two partitions read a column of IDs, not the labels.
-@pytest.mark.parametrize("kind", sorted(get_catalog().keys() - {"natural", "domains"}))
+@pytest.mark.parametrize("kind", sorted(get_catalog().keys() - {"natural", "domains", "indices"}))
 def test_label_partitions_are_rejected_without_class_labels(kind: str) -> None:
     keys = {"dirichlet": {"alpha": 1.0}, "label_shares": {"alpha": 1.0}, "two_tier": {"alpha": 1.0}}
     keys |= {other: {"share": 0.5} for other in ("similarity", "label_swap", "fraction")}

@@ -157,6 +157,10 @@ def idx(folder: Path, version: int) -> None:
             (folder / "in" / f"{stem}-{part}-ubyte.gz").write_bytes(gzip.compress(sizes + values, mtime=0))
 
 
+def split(folder: Path, version: int) -> None:
+    (folder / "in.json").write_text(f"[[{version}], [8], [9]]")
+
+
 def cifar(folder: Path, version: int) -> None:
     (folder / "in").mkdir(exist_ok=True)
     for name in [*(f"data_batch_{k}.bin" for k in range(1, 6)), "test_batch.bin"]:
@@ -252,6 +256,14 @@ TABLE = {"dataset": "table", "clients": 3, "label": "label"}
 TRAINING_TABLE = Path(__file__).parent / "training_table.csv"
 EXAMPLES: list[Example] = [
     ("Npz", "path", npz, "in.npz", "data.path", {"data": {"dataset": "npz", "clients": 3}}),
+    (
+        "Indices",
+        "path",
+        split,
+        "in.json",
+        "data.partition.path",
+        {"data": {"dataset": "digits", "partition": {"kind": "indices"}}},
+    ),
     ("Idx", "path", idx, "in", "data.path", {"data": {"dataset": "idx", "clients": 3}}),
     ("Cifar", "path", cifar, "in", "data.path", {"data": {"dataset": "cifar", "clients": 3}}),
     ("Cifar100", "path", cifar100, "in", "data.path", {"data": {"dataset": "cifar100", "clients": 3}}),

@@ -88,7 +88,9 @@ def _list_datasets() -> None:
 
     for source in get_catalog().values():
         state = (
-            f"downloaded to {source.folder}" if source.is_downloaded else f"{source.megabytes:.0f} MB, not downloaded"
+            f"downloaded to {source.folder}"
+            if source.is_downloaded
+            else f"{max(source.megabytes, 1):.0f} MB, not downloaded"
         )
         lines = [source.description, f"license: {source.license}"]
         if source.downloads:

@@ -12,6 +12,7 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DownloadedDataset
 from fedsim.data.images.idx import IdxDataset
 from fedsim.data.partitions import IID, AnyPoolPartition
+from fedsim.data.reading.content_order import ExampleOrder
 from fedsim.data.reading.normalization import Normalization
 
 
@@ -29,6 +30,8 @@ class DownloadedImages(DownloadedDataset, IdxDataset):
     the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
+    order: ExampleOrder = field(default="file", metadata=ADDED_LATER)
+    """`content` sorts the training and the test examples, so that copies in any order give the same results."""
     error_key: ClassVar[str] = "dataset"
 
     def find_folder(self, folder: str) -> Path:

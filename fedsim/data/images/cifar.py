@@ -20,6 +20,7 @@ from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets, part
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.cifar_batches import read_cifar_batch
+from fedsim.data.reading.content_order import ExampleOrder, order_examples
 from fedsim.data.reading.files import check_file_integrity, check_files_exist, find_required_files, read_file_bytes
 from fedsim.data.reading.normalization import Normalization, normalize_data
 from fedsim.data.sources import Source, get_catalog
@@ -50,6 +51,8 @@ class CifarDataset(DatasetConfig, ABC):
     the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
+    order: ExampleOrder = field(default="file", metadata=ADDED_LATER)
+    """`content` sorts the training and the test examples, so that copies in any order give the same results."""
     channels: ClassVar[int] = 3
 
     @property
@@ -81,6 +84,8 @@ class CifarDataset(DatasetConfig, ABC):
         """Read and partition the images. They are kept as uint8, and converted to floats batch by batch."""
         *parts, test = self.read_arrays(folder)
         x, y = np.concatenate([x for x, _ in parts]), np.concatenate([y for _, y in parts])
+        x, y = order_examples(self.order, x, y)
+        test = order_examples(self.order, *test)
         partitioned = partition_examples(
             x, y, self.partition, self.clients, self.num_classes, seed=seed, test=test, divisor=255.0
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, ClassVar
 
@@ -14,10 +14,12 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import FOLDER_SUFFIX, InputPath, resolve_path
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets, partition_examples
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
+from fedsim.data.reading.content_order import ExampleOrder, order_examples
 from fedsim.data.reading.normalization import Normalization, normalize_data
 from fedsim.data.sources import get_catalog
 
@@ -42,6 +44,8 @@ class ColorImages(DatasetConfig, ABC):
     the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
+    order: ExampleOrder = field(default="file", metadata=ADDED_LATER)
+    """`content` sorts the training and the test examples, so that copies in any order give the same results."""
     channels: ClassVar[int] = 3
 
     @abstractmethod
@@ -70,6 +74,8 @@ class ColorImages(DatasetConfig, ABC):
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read and partition the images. They are kept as uint8, and converted to floats batch by batch."""
         (x, y), test, classes = self.read_splits(self._locate(folder))
+        x, y = order_examples(self.order, x, y)
+        test = order_examples(self.order, *test)
         data = partition_examples(x, y, self.partition, self.clients, classes, seed=seed, test=test, divisor=255.0)
         return normalize_data(hold_out_client_test_sets(data, self.test_per_client, seed), self.normalise)
 

@@ -19,6 +19,7 @@ from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets, partition_examples
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
+from fedsim.data.reading.content_order import ExampleOrder, order_examples
 from fedsim.data.reading.files import check_file_integrity, check_files_exist, find_required_files, read_file_bytes
 from fedsim.data.reading.normalization import Normalization, normalize_data
 
@@ -34,6 +35,7 @@ class IdxDataset(DatasetConfig, ABC):
     partition: AnyPoolPartition
     normalise: Normalization
     test_per_client: float | None
+    order: ExampleOrder = "file"
     error_key: ClassVar[str] = "path"
     channels: ClassVar[int] = 1
 
@@ -82,6 +84,8 @@ class IdxDataset(DatasetConfig, ABC):
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read and partition the images. They are kept as uint8, and converted to floats batch by batch."""
         x, y, test_x, test_y = self.read_arrays(folder)
+        x, y = order_examples(self.order, x, y)
+        test_x, test_y = order_examples(self.order, test_x, test_y)
         classes = int(max(y.max(), test_y.max())) + 1
         partitioned = partition_examples(
             x, y, self.partition, self.clients, classes, seed=seed, test=(test_x, test_y), divisor=255.0
@@ -125,6 +129,8 @@ class Idx(IdxDataset):
     the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
+    order: ExampleOrder = field(default="file", metadata=ADDED_LATER)
+    """`content` sorts the training and the test examples, so that copies in any order give the same results."""
 
     @property
     def file_prefixes(self) -> tuple[str, str]:

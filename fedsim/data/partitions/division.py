@@ -20,16 +20,25 @@ class Pool:
     labels : the label of each example, or its target if there are no classes.
     num_classes : the number of classes of the dataset, some of which the pool may lack.
     domains : the domain of each example, as an index into `domain_names`.
+    rows : the position of each example in the dataset, which has `num_rows`. None if the pool is the whole dataset.
     """
 
     labels: Ints
     num_classes: int
     domains: Ints | None = None
     domain_names: tuple[str, ...] = ()
+    rows: Ints | None = None
+    num_rows: int = 0
 
     def select(self, index: Ints) -> Pool:
         """Return a pool of some of the examples."""
-        return replace(self, labels=self.labels[index], domains=None if self.domains is None else self.domains[index])
+        return replace(
+            self,
+            labels=self.labels[index],
+            domains=None if self.domains is None else self.domains[index],
+            rows=index if self.rows is None else self.rows[index],
+            num_rows=self.num_rows or len(self.labels),
+        )
 
 
 @dataclass(frozen=True)

@@ -81,7 +81,7 @@ class Source:
 
     def describe_missing_download(self) -> str:
         """Return the error message for a scenario that uses the dataset before it is downloaded."""
-        size = f"{self.megabytes:.0f} MB"
+        size = f"{max(self.megabytes, 1):.0f} MB"
         return (
             f"{self.name} has not been downloaded; `fedsim data get {self.name}` fetches it ({size}) into {self.folder}"
         )

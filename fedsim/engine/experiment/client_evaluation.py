@@ -70,6 +70,7 @@ class ClientEvaluation:
     has_personal_models : whether clients keep personal models during training, as in FedPer. If so, the workers
         evaluate these models. Fine-tuning at evaluation time does not count.
     evaluates_last_trained : whether the workers also evaluate the model that each client trained most recently.
+    weights : (M,) the clients' weights in the mean, unless they count equally.
     """
 
     evaluator: ClientEvaluator
@@ -78,6 +79,7 @@ class ClientEvaluation:
     is_held_out: Mask
     has_personal_models: bool = False
     evaluates_last_trained: bool = False
+    weights: Ids | None = None
 
     def evaluate(
         self,
@@ -128,6 +130,8 @@ class ClientEvaluation:
         for kind, values in scores.values.items():
             prefix, counted = f"{kind}_{scores.metric}", scores.get_scores_of_included_clients(kind)
             metrics |= summarize_per_client_metric(prefix, counted, self.evaluator.metric.better)
+            if self.weights is not None and (known := ~np.isnan(counted)).any():
+                metrics[f"{prefix}_mean"] = float(np.average(counted[known], weights=self.weights[known]))
             if self.probabilities is not None:
                 metrics |= average_by_participation_decile(prefix, counted[trains], self.probabilities[trains])
             for key in GROUPS_BY_MODEL_KIND[kind]:
@@ -254,7 +258,10 @@ def create_client_evaluation(
     has_personal_state = (buffers.local and buffers.num_writable_elements > 0) or scenario.client.work.personalizes
     has_own_models = scenario.personalization is not None or has_personal_state or not has_server(scenario.strategy)
     description |= {"personal_models": True} if has_own_models else {}
-    return ClientEvaluation(clients, probabilities, description, held_out, has_own_models, scenario.evaluate.last_seen)
+    weights = counts[chosen] if scenario.evaluate.client_weights == "examples" else None
+    return ClientEvaluation(
+        clients, probabilities, description, held_out, has_own_models, scenario.evaluate.last_seen, weights
+    )
 
 
 def _choose_fine_tuning(scenario: Scenario) -> LocalTrainingConfig | None:

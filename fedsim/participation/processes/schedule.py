@@ -56,8 +56,9 @@ class Schedule(Participation):
     cohorts: tuple[tuple[Annotated[int, Ge(0)], ...], ...] | None = None
     """One list of client IDs (counted from 0) for each round. An empty list is a round without participants."""
     file: InputPath | None = None
-    """An .npz file with the participants of each round, as `fedsim schedule` writes it. The path is relative to the
-    scenario file."""
+    """An .npz file with the participants of each round, as `fedsim schedule` writes it, or a .csv file of 0 and 1
+    with a row for each client and a column for each round. Its first row and column may both hold names. The path is
+    relative to the scenario file."""
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> ParticipationProcess:
         """Build the process that replays the listed participants or the schedule file."""

@@ -12,6 +12,7 @@ The arrays are uncompressed, so that one round can be read without the others. A
 
 from __future__ import annotations
 
+import csv
 import os
 import zipfile
 import zlib
@@ -35,7 +36,16 @@ from fedsim.system.files import TEMPORARY_SUFFIX, fsync_folder, reporting_disk_e
 SCHEDULE_FORMAT = VersionedFormat("schedule")
 _BLOCK_BYTES = 4 * 2**20
 # zipfile raises NotImplementedError for a compression that it does not know
-_UNREADABLE = (zipfile.BadZipFile, zlib.error, EOFError, KeyError, NotImplementedError, RuntimeError, ValueError)
+_UNREADABLE = (
+    zipfile.BadZipFile,
+    zlib.error,
+    EOFError,
+    KeyError,
+    NotImplementedError,
+    RuntimeError,
+    ValueError,
+    csv.Error,
+)
 
 
 @dataclass(frozen=True, eq=False)
@@ -111,12 +121,33 @@ def read_schedule(path: str | Path) -> SavedSchedule:
         raise ScenarioError(f"{path}: is a folder, not a schedule file")
     try:
         initial_signature = read_file_size_and_timestamps(os.fspath(path))
+        if path.suffix.lower() == ".csv" and not zipfile.is_zipfile(path):
+            return _read_csv_matrix(path, initial_signature)
         with zipfile.ZipFile(path) as archive:
             return _validate_schedule_archive(path, archive, initial_signature)
     except OSError as error:
         raise ScenarioError(f"{path}: cannot be read: {error.strerror or error}") from None
     except _UNREADABLE as error:
         raise ScenarioError(f"{path}: truncated, corrupted or not a schedule file: {error}") from None
+
+
+def _read_csv_matrix(path: Path, signature: FileSignature) -> SavedSchedule:
+    """Read a row of 0 and 1 for each client. If the first cell is neither, the first row and column hold names."""
+    reader = csv.reader(path.read_text("utf-8-sig").splitlines())
+    rows = [(reader.line_num, [cell.strip().removesuffix(".0") for cell in row]) for row in reader if row]
+    rounds = len(rows[0][1]) if rows else 0
+    if rows and rows[0][1][0] not in ("0", "1"):
+        if rounds > 3 and {*rows[0][1][1:]} <= {"0", "1"}:
+            raise ScenarioError(f"{path}:1: the clients have names, but the rounds have none; add a header line")
+        rows = [(line, cells[1:]) for line, cells in rows[1:]]
+        rounds -= 1
+    if not rows or not rounds:
+        raise ScenarioError(f"{path}: needs a row for each client and a column for each round, separated by commas")
+    for line, cells in rows:
+        if len(cells) != rounds or not {*cells} <= {"0", "1"}:
+            raise ScenarioError(f"{path}:{line}: needs 0 or 1 for each of the {rounds} rounds")
+    matrix = np.packbits(np.array([cells for _, cells in rows]).T == "1", axis=1)
+    return SavedSchedule(rounds, len(rows), sha256(matrix.tobytes()).hexdigest(), matrix, path, signature)
 
 
 def _validate_schedule_archive(path: Path, archive: zipfile.ZipFile, initial_signature: FileSignature) -> SavedSchedule:
