@@ -100,7 +100,10 @@ class ComparisonGrid:
 
     @property
     def _figure_options(self) -> Figure:
-        return self.figure or Figure(y=(self._metric,), percent=self._main_table.options.percent)
+        if self.figure is not None:
+            return self.figure
+        table = self._main_table.options
+        return Figure(y=(self._metric,), percent=table.percent, smooth=table.last)
 
 
 def write_grid_files(grid: ComparisonGrid) -> None:

@@ -43,7 +43,8 @@ class MetricSubplot:
     """One subplot of a figure, which shows a metric over the rounds with one curve per strategy.
 
     `target` is an optional metric value to reach, drawn as a horizontal line. `setting` names the runs that the
-    subplot shows if other subplots show other runs. `styles` holds the curves' styles by label.
+    subplot shows if other subplots show other runs. `styles` holds the curves' styles by label. Subplots of one
+    metric and `dataset` share their y axis. `averaged` says which of a run's evaluations give a point.
     """
 
     title: str
@@ -56,6 +57,8 @@ class MetricSubplot:
     in_percent: bool = False
     x: AxisOptions = AxisOptions()
     y: AxisOptions = AxisOptions()
+    dataset: frozenset[tuple[str, str]] = frozenset()
+    averaged: str = ""
 
     @property
     def x_label(self) -> str:
@@ -108,8 +111,10 @@ def collect_styles(panels: Sequence[MetricSubplot | ForestPlot]) -> dict[str, in
 
 
 def describe_panel_bands(panels: Sequence[MetricSubplot | ForestPlot]) -> str:
-    """Return the caption that names the bands of a figure."""
-    return describe_bands(c for panel in panels if isinstance(panel, MetricSubplot) for c in panel.curves.values())
+    """Return the caption that says what a figure averages, and names its bands."""
+    subplots = [panel for panel in panels if isinstance(panel, MetricSubplot)]
+    bands = describe_bands(curve for panel in subplots for curve in panel.curves.values())
+    return "; ".join(filter(None, [*dict.fromkeys(panel.averaged for panel in subplots), bands]))
 
 
 def name_methods(
@@ -129,11 +134,11 @@ def name_methods(
 
 
 def share_axes(drawn: Sequence[tuple[Axes, MetricSubplot | ForestPlot]]) -> None:
-    """Give the subplots that show one metric in different settings the same axes."""
-    by_metric: dict[str, list[Axes]] = {}
+    """Give the subplots that show one metric on one dataset the same axes."""
+    by_metric: dict[object, list[Axes]] = {}
     for axes, panel in drawn:
         if isinstance(panel, MetricSubplot) and panel.setting:
-            by_metric.setdefault(panel.metric, []).append(axes)
+            by_metric.setdefault((panel.metric, panel.dataset), []).append(axes)
     for first, *others in by_metric.values():
         x, y = np.array([(axes.get_xlim(), axes.get_ylim()) for axes in (first, *others)]).swapaxes(0, 1)
         for axes in others:

@@ -11,6 +11,8 @@ from math import ceil
 from textwrap import fill
 from typing import TYPE_CHECKING, Any, Literal
 
+import numpy as np
+
 from fedsim.analysis.curve_styles import get_line_style
 from fedsim.analysis.figures import (
     ForestPlot,
@@ -32,8 +34,9 @@ COLUMN_WIDTH, TEXT_WIDTH, PANEL_HEIGHT = 3.3, 6.75, 2.1
 """In inches: the column width and text width of a two-column paper, and the height of a panel."""
 SETTING_HEIGHT = 1.45
 """The height of a panel that stands beside those of other settings, in inches."""
-CHARACTER_WIDTH = 0.062
-"""The width of a legend character, in inches."""
+CHARACTER_WIDTH, SMALL_CHARACTER_WIDTH = 0.062, 0.046
+"""The width of a character in a title and in the caption, in inches."""
+LEGEND_POINTS = 6.5
 LABEL_WRAP_LENGTH = 28
 """Axis labels are wrapped at this many characters."""
 MAX_PANELS_IN_COLUMN = 3
@@ -107,10 +110,11 @@ def draw_paper_figure(
     else:
         columns = min(len(panels), 3 if len(panels) % 3 == 0 and width else 2) if wide else 1
     rows, inches = ceil(len(panels) / columns), TEXT_WIDTH if wide else COLUMN_WIDTH
-    entry_width = 0.5 + CHARACTER_WIDTH * max(map(len, styles), default=1)
-    legend_columns = max(1, min(8 if wide else 4, len(styles), int(inches / entry_width)))
-    above, below = 0.18 * bool(heading), 0.13 * bool(caption)
-    legend = 0.15 * ceil(len(styles) / legend_columns) + 0.08
+    legend_columns = _count_legend_columns([*styles], inches)
+    if SMALL_CHARACTER_WIDTH * len(caption) > inches:
+        caption = caption.replace("; ", ";\n", 1)
+    above, below = 0.18 * bool(heading), 0.12 * len(caption.splitlines())
+    legend = 0.12 * ceil(len(styles) / legend_columns) + 0.06
     height = (SETTING_HEIGHT if num_settings > 1 else PANEL_HEIGHT) * rows + legend + above + below
     with rc_context(_STYLE):
         figure.set_size_inches(inches, height)
@@ -125,8 +129,12 @@ def draw_paper_figure(
             loc="upper center",
             bbox_to_anchor=(0.5, 1 - above / height),
             ncols=legend_columns,
-            handlelength=2.4,
-            columnspacing=1.2,
+            fontsize=LEGEND_POINTS,
+            handlelength=1.7,
+            handletextpad=0.3,
+            columnspacing=0.7,
+            labelspacing=0.2,
+            borderaxespad=0.2,
             borderpad=0.1,
         )
         for index, panel in enumerate(panels):
@@ -136,8 +144,24 @@ def draw_paper_figure(
             is_beside_its_metric = index % columns and getattr(left, "metric", None) == getattr(panel, "metric", "")
             if is_beside_its_metric and isinstance(panel, MetricSubplot) and panel.setting:
                 axes.set_ylabel("")
-                axes.tick_params(which="both", labelleft=False)
+                axes.tick_params(which="both", labelleft=getattr(left, "dataset", None) != panel.dataset)
         share_axes(list(zip(figure.axes, panels, strict=True)))
+
+
+def _count_legend_columns(labels: Sequence[str], inches: float) -> int:
+    from matplotlib.font_manager import FontProperties
+    from matplotlib.textpath import text_to_path
+
+    font = FontProperties(size=LEGEND_POINTS)
+    # A line sample and its gaps take 2.7 times the font size.
+    points = [
+        2.7 * LEGEND_POINTS + text_to_path.get_text_width_height_descent(label, font, ismath=False)[0]
+        for label in labels
+    ]
+    for count in range(len(labels), 1, -1):
+        if sum(column.max() for column in np.array_split(points, count)) <= 72 * inches:
+            return ceil(len(labels) / ceil(len(labels) / count))
+    return 1
 
 
 def _draw_panel(axes: Axes, panel: MetricSubplot | ForestPlot, styles: Mapping[str, int], inches: float) -> None:

@@ -31,9 +31,9 @@ _GREEK = (
     "alpha beta gamma delta varepsilon zeta eta theta iota kappa lambda mu nu xi pi rho sigma tau phi chi psi omega"
 )
 _CAPITALS = "Gamma Delta Theta Lambda Xi Pi Sigma Phi Psi Omega"
-_SIGNS = "mu pm times leq geq approx infty rightarrow dagger ell"
+_SIGNS = "mu pm times leq geq approx infty rightarrow dagger ell bigtriangledown"
 _MATH_SYMBOLS = dict(
-    zip("αβγδεζηθικλμνξπρστφχψωΓΔΘΛΞΠΣΦΨΩµ±×≤≥≈∞→†ℓ", f"{_GREEK} {_CAPITALS} {_SIGNS}".split(), strict=True)
+    zip("αβγδεζηθικλμνξπρστφχψωΓΔΘΛΞΠΣΦΨΩµ±×≤≥≈∞→†ℓ▽", f"{_GREEK} {_CAPITALS} {_SIGNS}".split(), strict=True)
 )
 """The LaTeX commands of characters that pdflatex cannot read."""
 TEX_FILE, MARKDOWN_FILE, TABLE_CSV_FILE = "table.tex", "table.md", "table.csv"
@@ -230,9 +230,12 @@ def _format_rounds_to_target(comparison: Comparison, label: str) -> tuple[str, s
 def _format_caption(comparison: Comparison) -> str:
     name, count = " ".join(comparison.name.split()), len(comparison.seeds)
     failed = f"; {len(comparison.failed)} failed runs are excluded" if comparison.failed else ""
+    final = [measure for measure in comparison.measures if measure.reduction == "final"]
+    last = min(map(comparison.count_evaluations_in_final_mean, final), default=1)
+    averaged = f"; a run's final value is the mean of its last {last} evaluations" if last > 1 else ""
     return (
         f"{name}: mean ± half the {CONFIDENCE_LEVEL:.0%} interval over {count} seed{'s' * (count > 1)}"
-        f"{failed}.\n"
+        f"{averaged}{failed}.\n"
         f"Bold: better than every other strategy by the paired t-test over seeds at {1 - CONFIDENCE_LEVEL:.0%}."
     )
 

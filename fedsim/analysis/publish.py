@@ -119,6 +119,7 @@ def figure(
     panels: Names = None,
     band: str | None = None,
     smooth: int | None = None,
+    last: int | None = None,
     percent: bool | None = None,
     xlim: Sequence[float] | None = None,
     ylim: Sequence[float] | None = None,
@@ -137,6 +138,7 @@ def figure(
     runs, where, store : as in `table`.
     x, y, panels, band, smooth, percent, xlim, ylim, title, xlabel, ylabel, width : as in the `figure:` section,
         which gives the defaults if `runs` is a scenario file.
+    last : another name for `smooth`. A table and a figure with the same `last` show the same final values.
     out : a file to write, whose name ends in .pdf, .svg, .png or .html.
 
     Returns
@@ -156,6 +158,9 @@ def figure(
         figure.savefig("alpha.pdf")
     """
     kind = None if out is None else choose_figure_format(Path(out))
+    if last is not None and smooth not in (None, last):
+        raise ScenarioError(f"last: is another name for smooth, but they are {last} and {smooth}; remove one")
+    smooth = smooth if last is None else last
     options = {"x": x, "y": y, "panels": panels, "band": band, "smooth": smooth, "percent": percent, "width": width}
     labels = {"title": title, "xlabel": xlabel, "ylabel": ylabel}
     with open_figure(runs, where, store, {**options, **labels, "xlim": xlim, "ylim": ylim}) as curves:

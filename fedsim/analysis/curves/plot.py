@@ -48,6 +48,7 @@ FigureFormat = Literal["pdf", "svg", "png", "html"]
 FIGURE_FORMATS: tuple[FigureFormat, ...] = ("pdf", "svg", "png", "html")
 log = logging.getLogger(__name__)
 FIGURE_FILE = "figure.pdf"
+_DATASET_KEYS = ("data.dataset", "data.path", "data.subset", "data.label")
 MAX_POINTS = 400
 """The maximum number of points in a curve."""
 
@@ -207,15 +208,21 @@ class MetricCurvesFigure:
                 [self.runs.get_title(metric), *(f"{key.rpartition('.')[2]} {text}" for key, text in pairs)]
             )
             setting = ", ".join(format_key_value(key, text) for key, text in pairs)
-            shown = (run for runs in by_label.values() for run in runs)
+            shown = [run for runs in by_label.values() for run in runs]
             note = note_training_examples(metric, ({"judged": run.client_evaluation} for run in shown))
             setting += note if setting else ""
             if curves:
-                subplots.append(MetricSubplot(title + note, curves, metric, None, self.config.x, setting, styles))
+                dataset = frozenset((key, run.settings.get(key, "")) for run in shown for key in _DATASET_KEYS)
+                subplots.append(
+                    MetricSubplot(title + note, curves, metric, None, self.config.x, setting, styles, dataset=dataset)
+                )
         # The subplots share their axes, so they must agree on the scale.
         is_log = any(subplot.log_y_axis_lower_limit for subplot in subplots) and self.config.ylim is None
         y = AxisOptions(self.config.ylabel, self.config.ylim, is_log=is_log)
-        return [replace(subplot, x=self._x_options, y=y) for subplot in subplots]
+        averaged = "last evaluation" if self._x_key else ""
+        if (last := Measure(self.runs, metric, self.config.smooth).last) > 1:
+            averaged = f"mean of the last {last} evaluations"
+        return [replace(subplot, x=self._x_options, y=y, averaged=averaged) for subplot in subplots]
 
     def _compute_mean_curve(self, runs: Sequence[RecordedRun], metric: str) -> ConfidenceBand:
         results = Results(self.runs, {"": runs}, last=self.config.smooth, any_data=True)

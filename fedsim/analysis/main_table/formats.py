@@ -11,7 +11,7 @@ from math import floor, isfinite, log10
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.main_table.model import Cell, MainTable
+from fedsim.analysis.main_table.model import WORSE, Cell, MainTable
 from fedsim.analysis.main_table.values import UNREACHED
 from fedsim.analysis.paper_table import escape_latex, escape_markdown
 from fedsim.analysis.run_set import METHOD, format_key_value, shorten_key
@@ -77,7 +77,8 @@ def _format_cell(table: MainTable, cell: Cell, form: str) -> CellText:
     return CellText(
         mean=(">" if cell.problems[UNREACHED] else "") + format(cell.mean, form),
         spread=format(cell.spread, form) if isfinite(cell.spread) else "",
-        mark="*" * (table.options.marks and cell.is_significant) + "†" * bool(cell.stand_in),
+        mark=(WORSE if cell.is_worse else "*") * (table.options.marks and cell.is_significant)
+        + "†" * bool(cell.stand_in),
         note=note,
         bold=table.options.bold and cell.is_best,
     )
@@ -149,14 +150,20 @@ def _format_latex_number(text: str) -> str:
     return rf"{digits}{{\cdot}}10^{{{int(power)}}}" if power else digits
 
 
-def _format_latex_cell(cell: CellText) -> str:
+def _format_latex_mark(mark: str) -> str:
+    symbols = mark.replace("†", r"\dagger").replace(WORSE, r"{\scriptscriptstyle\bigtriangledown}")
+    return f"$^{{{symbols}}}$"
+
+
+def _format_latex_cell(cell: CellText, widest_mark: str) -> str:
     if not cell.mean:
         return escape_latex(cell.note)
     text = _format_latex_number(cell.mean)
     text = rf"\mathbf{{{text}}}" if cell.bold else text
     text += rf"{{\scriptstyle\,\pm\,{_format_latex_number(cell.spread)}}}" if cell.spread else ""
-    # The mark takes no width, so that the numbers stay aligned.
-    mark = r"\rlap{$^{%s}$}" % cell.mark.replace("†", r"\dagger") if cell.mark else ""  # noqa: UP031
+    # Each cell leaves room for its column's widest mark, so the numbers stay aligned and clear of the next column.
+    mark = rf"\rlap{{{_format_latex_mark(cell.mark)}}}" if cell.mark else ""
+    mark += rf"\phantom{{{_format_latex_mark(widest_mark)}}}" if widest_mark else ""
     note = rf"\\\scriptsize({escape_latex(cell.note)})"
     return (
         rf"\begin{{tabular}}[t]{{@{{}}c@{{}}}}${text}${mark}{note}\end{{tabular}}" if cell.note else f"${text}${mark}"
@@ -179,10 +186,15 @@ def format_as_latex(table: MainTable) -> str:
     titles = [*_list_row_titles(table), *(text for text, _ in header[-1])]
     lines += [_join_latex_row([escape_latex(title) for title in titles]), r"\midrule"]
     previous: Sequence[str] = ()
-    for place, row in zip(table.rows, _format_cells(table), strict=True):
+    body = _format_cells(table)
+    marks = [
+        max((cell.mark for cell in column), key=lambda mark: (len(mark), WORSE in mark))
+        for column in zip(*body, strict=True)
+    ]
+    for place, row in zip(table.rows, body, strict=True):
         lines += [r"\addlinespace"] * (stub > 1 and bool(previous) and place[0] != previous[0])
         names = ["" if place[: k + 1] == previous[: k + 1] else escape_latex(name) for k, name in enumerate(place)]
-        lines.append(_join_latex_row([*names, *map(_format_latex_cell, row)]))
+        lines.append(_join_latex_row([*names, *map(_format_latex_cell, row, marks)]))
         previous = place
     lines += [r"\bottomrule", r"\end{tabular}}%", r"\def\iftoowide#1{\sbox0{\results}\ifdim\wd0>\linewidth#1\fi}%"]
     lines += [

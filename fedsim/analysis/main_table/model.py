@@ -35,6 +35,8 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.client_scores import SHARED_TEST_SET
 
 Spread = Literal["sd", "ci", "none"]
+WORSE = "▽"
+"""The mark of a mean that is significantly worse than the baseline's."""
 MAX_CELLS = 100_000
 MAX_DIGITS = 12
 _SHARED_SECTIONS = ("data", "model", "rounds", "validation")
@@ -355,7 +357,10 @@ def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str
     if options.bold and any(cell.is_best for cell in cells):
         yield "Bold: the best mean."
     if options.marks and any(cell.is_significant for cell in cells):
-        yield f"*: differs from {baseline} (paired t-test, Holm's correction, p < {1 - CONFIDENCE_LEVEL:.2g})."
+        relation = "better than" if all(measure.better for measure in table.measures) else "differs from"
+        meanings = {False: f"*: {relation} {baseline}", True: f"{WORSE}: worse than {baseline}"}
+        used = "; ".join(meanings[is_worse] for is_worse in sorted({c.is_worse for c in cells if c.is_significant}))
+        yield f"{used} (paired t-test, Holm's correction, p < {1 - CONFIDENCE_LEVEL:.2g})."
     if any(isfinite(cell.speedup) for cell in cells):
         yield f"×: the speed-up over {baseline}."
     if any(cell.problems[UNREACHED] for cell in cells):

@@ -35,7 +35,10 @@ def figure(
         str | None,
         typer.Option(metavar="ci|sd|range|none", help="The band over seeds; default range below four seeds, else ci."),
     ] = None,
-    smooth: Annotated[int | None, typer.Option(min=1, metavar="K", help="Plot the mean of the last K values.")] = None,
+    smooth: Annotated[
+        int | None,
+        typer.Option("--last", "--smooth", min=1, metavar="K", help="Average the last K evaluations, as in a table."),
+    ] = None,
     percent: Annotated[
         bool, typer.Option("--percent", help="Show fractions, such as an accuracy, in percent.")
     ] = False,
