@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from fedsim.analysis.run_result import RunResult
     from fedsim.store.database import RunRow, Store
 
+DEFAULT_DATABASE = "runs/fedsim.db"
 COLUMNS = ("run", "name", "strategy", "seed", "round", "metric", "value")
 
 
@@ -217,7 +218,7 @@ def choose_results_database(arguments: Sequence[str], store: str | None) -> str:
 
     - `store`, the database that the user gave with `--store`;
     - the database of the first run folder in `arguments`;
-    - the default, runs/fedsim.db.
+    - runs/fedsim.db, unless it has no runs and ./fedsim.db has some.
     """
     if store:
         return store
@@ -227,7 +228,16 @@ def choose_results_database(arguments: Sequence[str], store: str | None) -> str:
             address = str(resolve_database_location(argument))
             if "://" in address or os.path.isfile(address):
                 return address
-    return "runs/fedsim.db"
+    return "fedsim.db" if count_runs("fedsim.db") and not count_runs(DEFAULT_DATABASE) else DEFAULT_DATABASE
+
+
+def count_runs(file: str | Path) -> int:
+    """Return the number of runs in a database, or 0 if it cannot be read."""
+    from fedsim.store.queries import read_run_list_change_marker
+
+    with suppress(ScenarioError), open_database_for_reading(file) as store:
+        return read_run_list_change_marker(store)[0]
+    return 0
 
 
 def resolve_database_location(store: str | Path) -> str | Path:

@@ -85,3 +85,25 @@ def collect_scenario_overrides(settings: list[str] | None, device: Device | None
     ['rounds=5', 'engine.device=cuda']
     """
     return [*(settings or []), *([] if device is None else [f"engine.device={device}"])]
+
+
+DatabaseOption = Annotated[
+    str | None,
+    typer.Option(help="The results database: a file, a folder or a URL. Default: runs/fedsim.db, or else ./fedsim.db."),
+]
+
+
+def choose_database(store: str | None, command: str) -> str:
+    """Return the database to open. If the user gave none, name the others that have runs, up to two folders deep."""
+    import shlex
+
+    from fedsim.analysis.frames import choose_results_database, count_runs
+    from fedsim.system.terminal import escape_control_characters
+
+    chosen = choose_results_database((), store)
+    for pattern in () if store else ("fedsim.db", "*/fedsim.db", "*/*/fedsim.db"):
+        for file in sorted(Path().glob(pattern)):
+            if file != Path(chosen) and (count := count_runs(file)):
+                hint = f"another database has {count} run{'s' * (count > 1)}: fedsim {command} --store"
+                typer.echo(escape_control_characters(f"{hint} {shlex.quote(str(file))}"), err=True)
+    return chosen

@@ -15,6 +15,7 @@ from functools import cache
 from pathlib import Path
 
 from fedsim.core.errors import DiskError
+from fedsim.metrics.client_values import CLIENT_VALUES, ClientValuesWriter
 from fedsim.metrics.registry import get_metric_or_placeholder
 from fedsim.metrics.scalars_csv import SCALARS, ClientScalarsCsvWriter
 from fedsim.system.files import atomic_write, build_write_error, reporting_disk_errors
@@ -63,6 +64,7 @@ class RoundsCsvWriter:
         self._size = 0
         self.last_written_round = 0
         """The last round whose row is in the file."""
+        self.client_values = ClientValuesWriter(self._path.with_name(CLIENT_VALUES))
         self.scalars = ClientScalarsCsvWriter(self._path.with_name(SCALARS))
         """The writer of scalars.csv, which is truncated and synced together with this file."""
         self.remove_rounds_after(None)
@@ -80,6 +82,7 @@ class RoundsCsvWriter:
         """
         if round is not None:
             self.scalars.remove_rounds_after(round)
+            self.client_values.remove_rounds_after(round)
         with reporting_disk_errors(self._path):
             rows = read_rows(self._path)
         keep = _count_consecutive_rounds(rows if round is None else rows[: max(round, 0)])
@@ -166,6 +169,7 @@ class RoundsCsvWriter:
             with reporting_disk_errors(self._path):
                 os.fsync(self._file.fileno())
             self.scalars.flush_to_disk()
+            self.client_values.flush_to_disk()
 
     def close(self) -> None:
         """Write the remaining rows of rounds.csv, even those that still lack evaluation metrics, and close the file.

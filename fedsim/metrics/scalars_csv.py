@@ -21,42 +21,47 @@ HEADER = "round,client,scalars\n"
 Numbers = npt.NDArray[np.float32]
 
 
-class ClientScalarsCsvWriter:
-    """Writes scalars.csv, which logs the clients' messages when each client sends only a few numbers.
+class RoundLog:
+    """A CSV file whose lines begin with their round, so that it can be rolled back to a checkpoint."""
 
-    Such clients send these numbers (scalars) instead of a whole model update.
-    """
+    header: str
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def add(self, round: int, sent: Iterable[tuple[int, Numbers]]) -> None:
-        """Append to scalars.csv the numbers that each client sent in a round instead of a whole model update.
-
-        `sent` holds (client id, numbers) pairs, and each pair becomes one line.
-        """
-        lines = [f"{round},{client},{' '.join(map(str, numbers))}\n" for client, numbers in sent]
+    def append(self, lines: str) -> None:
+        """Append lines. The file is created with the first one."""
         if lines:
             with reporting_disk_errors(self._path), self._path.open("a", encoding="utf-8") as file:
                 # In append mode, `tell` returns the file's length.
-                file.write("".join(lines if file.tell() else [HEADER, *lines]))
+                file.write(lines if file.tell() else self.header + lines)
 
     def remove_rounds_after(self, round: int) -> None:
-        """Remove the lines of all rounds after `round` from scalars.csv."""
+        """Remove the lines of all rounds after `round`."""
         if self._path.exists():
             with reporting_disk_errors(self._path):
                 lines = [line for line in _read_complete_lines(self._path) if int(line.partition(",")[0]) <= round]
-            atomic_write(self._path, (HEADER + "".join(lines)).encode())
+            atomic_write(self._path, (self.header + "".join(lines)).encode())
 
     def flush_to_disk(self) -> None:
-        """Flush scalars.csv to disk."""
+        """Flush the file to disk."""
         if self._path.exists():
             with reporting_disk_errors(self._path), self._path.open("rb") as file:
                 os.fsync(file.fileno())
 
 
+class ClientScalarsCsvWriter(RoundLog):
+    """Writes scalars.csv."""
+
+    header = HEADER
+
+    def add(self, round: int, sent: Iterable[tuple[int, Numbers]]) -> None:
+        """Append one line for each pair of a client and its numbers."""
+        self.append("".join(f"{round},{client},{' '.join(map(str, numbers))}\n" for client, numbers in sent))
+
+
 def _read_complete_lines(path: Path) -> list[str]:
-    """Return the lines of a scalars.csv file, without the header and without an unfinished last line."""
+    """Return the lines of a file, without the header and without an unfinished last line."""
     return [line for line in path.read_text(encoding="utf-8").splitlines(keepends=True)[1:] if line.endswith("\n")]
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fedsim.cli.options import create_console
+from fedsim.cli.options import DatabaseOption, choose_database, create_console
 
 if TYPE_CHECKING:
     from fedsim.store.database import RunRow
@@ -18,7 +18,7 @@ FINAL_METRIC_FORMATS = {"test_accuracy": ".4f", "test_loss": ".4g"}
 
 
 def runs(
-    store: Annotated[str, typer.Option(help="The results database: a file, a folder or a URL.")] = "runs/fedsim.db",
+    store: DatabaseOption = None,
     limit: Annotated[int, typer.Option(min=1, help="The maximum number of runs to show.")] = 50,
     tag: Annotated[
         str | None, typer.Option(help="Show only runs with this tag; `archived` shows the hidden runs.")
@@ -45,7 +45,7 @@ def runs(
     from fedsim.store.search import RunFilter, find_runs
     from fedsim.system.terminal import escape_control_characters
 
-    with open_database_for_reading(store) as database:
+    with open_database_for_reading(choose_database(store, "runs")) as database:
         matches = find_runs(database, RunFilter(text=search, tag=tag))
         rows = {row.run: row for row in database.runs([match.run for match in matches[:limit]])}
         has_runs = read_run_list_change_marker(database)[0] > 0

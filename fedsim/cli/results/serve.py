@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fedsim.cli.options import DatabaseOption, choose_database
+
 if TYPE_CHECKING:
     from fastapi import FastAPI
 
@@ -17,7 +19,7 @@ TOKEN_ENV = "FEDSIM_TOKEN"
 
 
 def serve(
-    store: Annotated[str, typer.Option(help="The results database: a file, a folder or a URL.")] = "runs/fedsim.db",
+    store: DatabaseOption = None,
     host: Annotated[str, typer.Option(help="The address to listen on; any but loopback needs a token.")] = "127.0.0.1",
     port: Annotated[int, typer.Option(min=0, max=65535, help="The port; 0 picks a free one.")] = 8080,
     token_env: Annotated[
@@ -41,7 +43,7 @@ def serve(
             f"--host {host}: other machines can reach this address, so an access token is required; "
             f"set one in the environment, e.g. {token_env}=$(openssl rand -hex 16)"
         )
-    database, writes = _open_database(store)
+    database, writes = _open_database(choose_database(store, "serve"))
     from fedsim.service.access_control import AccessRules
     from fedsim.service.app import create_app
 

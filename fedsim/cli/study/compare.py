@@ -23,6 +23,7 @@ from fedsim.cli.options import (
 )
 from fedsim.cli.study.progress import (
     exit_on_interrupt_signal,
+    print_dashboard_command,
     print_failed_runs,
     print_run_outcome,
     print_runs_without_clients,
@@ -167,6 +168,7 @@ def compare(
         )
     if isinstance(comparison, ComparisonGrid):
         _print_grid(comparison)
+        print_dashboard_command(comparison.folder)
         raise typer.Exit(comparison.exit_code)
     for table in build_comparison_tables(comparison):
         typer.echo(f"\n{table.as_text()}")
@@ -176,6 +178,7 @@ def compare(
     for reason in comparison.rerun_reasons:
         typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
     print_failed_or_empty_runs(comparison)
+    print_dashboard_command(comparison.folder)
     if comparison.exit_code:
         raise typer.Exit(comparison.exit_code)
 

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from fedsim.cli.options import LanesOption, OverwriteStudyOption, ParallelOption, SeedsOption, SetOption
-from fedsim.cli.study.progress import exit_on_interrupt_signal, print_scenario_warnings
+from fedsim.cli.study.progress import exit_on_interrupt_signal, print_dashboard_command, print_scenario_warnings
 
 
 def phase(
@@ -105,5 +105,6 @@ def phase(
     )
     for run in phase_map.failed:
         typer.echo(f"{run.folder.name}: {run.status}: {run.error}", err=True)
+    print_dashboard_command(phase_map.folder)
     if phase_map.exit_code:
         raise typer.Exit(phase_map.exit_code)

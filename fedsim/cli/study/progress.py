@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import typer
@@ -74,3 +76,9 @@ def print_failed_runs(failed: Iterable[tuple[str, RunResult]]) -> None:
     """Print the error of each failed run."""
     for label, outcome in failed:
         typer.echo(f"{label}: {outcome.status}: {outcome.error}", err=True)
+
+
+def print_dashboard_command(folder: Path) -> None:
+    """Print the command that opens a study's database in the dashboard."""
+    path = folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder
+    typer.echo(f"open the dashboard with: fedsim serve --store {shlex.quote(str(path))}")

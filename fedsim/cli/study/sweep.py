@@ -19,6 +19,7 @@ from fedsim.cli.options import (
 )
 from fedsim.cli.study.progress import (
     exit_on_interrupt_signal,
+    print_dashboard_command,
     print_failed_runs,
     print_run_outcome,
     print_runs_without_clients,
@@ -77,6 +78,7 @@ def sweep(
         typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
     print_failed_runs((point.settings_text, point.outcome) for point in result.failed if point.outcome is not None)
     print_runs_without_clients((point.settings_text, point.outcome) for point in result.points)
+    print_dashboard_command(result.folder)
     if result.exit_code:
         raise typer.Exit(result.exit_code)
 

@@ -227,6 +227,9 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
             for name, vector in completed.outcome.diagnostics.vectors.items()
             if name not in SUMMED_DIAGNOSTICS
         }
+        self.csv.client_values.add(
+            round, rule_vectors, self.experiment.population.num_clients, completed.outcome.cohort.clients
+        )
         rule_vectors |= self.selection.build_per_client_metrics()
         return rule_vectors | totals.build_per_client_metrics(
             self.experiment.scenario.strategy, self.experiment.population, round

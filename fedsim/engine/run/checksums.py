@@ -23,6 +23,7 @@ from fedsim.engine.run.folder import (
     SCENARIO_FILE,
     SUMMARY_FILE,
 )
+from fedsim.metrics.client_values import CLIENT_VALUES
 from fedsim.metrics.event_json import event_from_json
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.spool import SPOOL_FILE, parse_spool_file_header
@@ -34,7 +35,16 @@ CHECKSUMS_KEY = "files"
 
 def compute_file_checksums(folder: Path) -> dict[str, str]:
     """Return the sha256 of the run's files by relative path. Logs and the summary itself are excluded."""
-    names = (SCENARIO_FILE, METADATA_FILE, ROUNDS_FILE, SCALARS, PARAMS_FILE, CLIENT_MODELS_FILE, PREPROCESSING_FILE)
+    names = (
+        SCENARIO_FILE,
+        METADATA_FILE,
+        ROUNDS_FILE,
+        SCALARS,
+        CLIENT_VALUES,
+        PARAMS_FILE,
+        CLIENT_MODELS_FILE,
+        PREPROCESSING_FILE,
+    )
     paths = [path for name in (*names, COHORTS_FILE) if (path := folder / name).is_file()]
     folders = (CODE_FOLDER, ADAPTER_FOLDER, MERGED_MODEL_FOLDER, CHECKPOINT_FOLDER)
     paths += sorted(path for name in folders for path in (folder / name).rglob("*") if path.is_file())

@@ -23,6 +23,7 @@ from fedsim.engine.run.folder import (
     RunMetadata,
 )
 from fedsim.metrics import RoundDone, RunEnded, RunStarted
+from fedsim.metrics.client_values import CLIENT_VALUES
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.summary import is_summary_modified, read_summary, write_summary
 from fedsim.store.database import Store
@@ -34,7 +35,16 @@ log = logging.getLogger(__name__)
 
 FINISHED_STATUSES = ("completed", "stopped", "diverged")
 """The statuses of a run that has nothing left to resume."""
-BACKED_UP_FILES = (SCENARIO_FILE, METADATA_FILE, ROUNDS_FILE, SCALARS, PARAMS_FILE, CLIENT_MODELS_FILE, COHORTS_FILE)
+BACKED_UP_FILES = (
+    SCENARIO_FILE,
+    METADATA_FILE,
+    ROUNDS_FILE,
+    SCALARS,
+    CLIENT_VALUES,
+    PARAMS_FILE,
+    CLIENT_MODELS_FILE,
+    COHORTS_FILE,
+)
 
 
 @dataclass(frozen=True)

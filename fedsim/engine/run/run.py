@@ -39,6 +39,7 @@ from fedsim.engine.run.plugin_files import save_plugin_traceback
 from fedsim.engine.run.results_backup import FINISHED_STATUSES, remove_results_backup, resend_rounds_to_database
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
+from fedsim.metrics.client_values import read_client_values
 from fedsim.metrics.output_paths import locate_database_from_summary, resolve_run_database_address
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.sinks.base import Sink
@@ -109,6 +110,11 @@ class Run:
         from fedsim.analysis.frames import load
 
         return load(self.store, runs=[self.id])
+
+    @cached_property
+    def client_values(self) -> pd.DataFrame:
+        """The rule's values for each client in the evaluated rounds. Columns: round, client, metric, value."""
+        return read_client_values(self.folder)
 
     def client_params(self, client: int) -> dict[str, npt.NDArray[Any]]:
         """Return a client's whole model after the last round, read from the run folder.
