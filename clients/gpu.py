@@ -128,11 +128,17 @@ def explain_gpu_error(error: BaseException, activity: str = "") -> FedsimError |
             return CapacityError(
                 f"engine.device: PyTorch {torch.__version__} has no kernels for {get_gpu_name()}, only for "
                 f"{', '.join(torch.cuda.get_arch_list())}; install a build of PyTorch that supports this GPU. For one "
-                f"older than Turing, run `pip install torch=={torch.__version__.partition('+')[0]}+cu126 "
+                f"older than Turing, run `pip install torch=={_find_cu126_version()}+cu126 "
                 "--index-url https://download.pytorch.org/whl/cu126`"
             )
         cause = cause.__cause__ or (cause.__context__ if cause.__suppress_context__ else None)
     return None
+
+
+def _find_cu126_version() -> str:
+    """Return the installed release of PyTorch if it has a build for CUDA 12.6, and otherwise the last one that has."""
+    release = re.fullmatch(r"2\.(\d+)\.\d+", torch.__version__.partition("+")[0])
+    return release[0] if release and int(release[1]) <= 14 else "2.14.0"
 
 
 @contextmanager
