@@ -146,7 +146,7 @@ class Node:
             known_failures=task.crashed,
             custom_inputs=None if states is None else CustomTrainingInputs(states.current, task.instructions.shared),
             build_adjustments=hooks.adjuster,
-            zeroes_nonfinite=self.hooks.zeroes_nonfinite_updates,
+            zeroes_nonfinite=self.hooks.zeroes_nonfinite_updates or self.trainer.work.tolerates_nonfinite,
             trained_lanes=self.trained_lanes,
         )
         return PreparedTrainingTask(self, task, delivery, hooks)

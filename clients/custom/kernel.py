@@ -246,13 +246,13 @@ def _stack_reports(results: Sequence[CustomTrainingResult]) -> dict[str, npt.NDA
     return stacked
 
 
-def convert_user_metrics_to_floats(metrics: object, where: str) -> dict[str, float]:
+def convert_user_metrics_to_floats(metrics: object, where: str, *, any_float: bool = False) -> dict[str, float]:
     """Convert the metrics that user code returned to a dict of floats.
 
     Raises
     ------
     PluginError : `metrics` is not a mapping from names to numbers.
-    PluginNonFiniteError : a metric is not finite.
+    PluginNonFiniteError : a metric is not finite, and `any_float` is false.
     """
     if not isinstance(metrics, Mapping):
         raise PluginError(f"{where}: metrics should be a dict of numbers, got a {type(metrics).__name__}")
@@ -262,7 +262,7 @@ def convert_user_metrics_to_floats(metrics: object, where: str) -> dict[str, flo
             number = float(value)
         except (TypeError, ValueError):
             number = None
-        if number is None or not isinstance(name, str) or not isfinite(number):
+        if number is None or not isinstance(name, str) or not (any_float or isfinite(number)):
             error_type = PluginNonFiniteError if number is not None and not isfinite(number) else PluginError
             raise error_type(f"{where}: metric {name!r} should be a finite number, got {str(value)[:60]}")
         converted[name] = number

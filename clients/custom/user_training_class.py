@@ -259,12 +259,12 @@ class _UserTrainingAdapter:
             state = None if returned.state is None else serialize_state(returned.state)
         except UnserializableStateError as error:
             raise PluginError(f"{self._location}: {error}") from error
-        delta = (
-            # With scalars this is a placeholder, which `train` replaces with the rebuilt update.
-            params
-            if returned.scalars is not None
-            else self._model.require_finite_update(self._convert_to_delta(returned.delta, params), self._location)
-        )
+        # With scalars this is a placeholder, which `train` replaces with the rebuilt update.
+        delta = params
+        if returned.scalars is None:
+            delta = self._convert_to_delta(returned.delta, params)
+            if not self._work.tolerates_nonfinite:
+                self._model.require_finite_update(delta, self._location)
         return CustomTrainingResult(
             delta,
             self._read_trained_model_buffers(returned.delta, delta, batches, params, buffers)
@@ -272,7 +272,7 @@ class _UserTrainingAdapter:
             else buffers,
             len(batches),
             batches.examples,
-            convert_user_metrics_to_floats(returned.metrics, self._location),
+            convert_user_metrics_to_floats(returned.metrics, self._location, any_float=self._work.tolerates_nonfinite),
             state,
             reports=self._convert_reports(returned.reports),
         )
@@ -288,7 +288,7 @@ class _UserTrainingAdapter:
                 )
             except (TypeError, ValueError) as error:
                 raise PluginError(f"{self._location}: the report {name!r} should be an array of numbers") from error
-            if not np.isfinite(converted[name]).all():
+            if not self._work.tolerates_nonfinite and not np.isfinite(converted[name]).all():
                 raise PluginNonFiniteError(f"{self._location}: the report {name!r} holds NaN or infinity")
         return converted
 

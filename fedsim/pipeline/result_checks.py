@@ -48,6 +48,11 @@ def check_adjustments(entry: DeclaredHook, adjustments: Any, count: int, layout:
         rows = getattr(adjustments, name)
         if rows is not None and not _broadcasts_to(np.shape(rows), (count, size)):
             raise PluginError(f"{where}: `{name}` must have the shape {(count, size)}, got {np.shape(rows)}")
+
+
+def check_finite_adjustments(entry: DeclaredHook, adjustments: TrainingAdjustments) -> None:
+    """Reject NaN and infinity in the result of `before_training`."""
+    where = entry.locate("before_training")
     for name in ("shift", "start", "proximal_mu", "lr_factor", "decay"):
         value = getattr(adjustments, name)
         if value is not None and not np.isfinite(value).all():
@@ -59,11 +64,17 @@ def _broadcasts_to(shape: Shape, target: Shape) -> bool:
 
 
 def check_arrays(
-    entry: DeclaredHook, method: str, returned: Any, shapes: Mapping[str, Shape], count: int, *, any_delta: bool = False
+    entry: DeclaredHook,
+    method: str,
+    returned: Any,
+    shapes: Mapping[str, Shape],
+    count: int,
+    *,
+    unchecked: Collection[str],
 ) -> dict[str, Rows]:
     """Check the result of `after_training` or `before_upload` against the allowed names and shapes, and return it.
 
-    With `any_delta`, the update need not be finite.
+    The arrays named in `unchecked` need not be finite.
     """
     where = entry.locate(method)
     if not isinstance(returned, Mapping):
@@ -79,7 +90,7 @@ def check_arrays(
         if rows.shape != (count, *shapes[name]):
             expected = f"{(count, *shapes[name])}, with one row for each client"
             raise PluginError(f"{where}: {name!r} must have the shape {expected}; got {rows.shape}")
-        if name != DELTA or not any_delta:
+        if name not in unchecked:
             _reject_nan(where, name, rows)
     if method == "before_upload" and DELTA not in arrays:
         raise PluginError(f"{where} must return {DELTA!r} too, as in {{**vectors, ...}}")

@@ -154,6 +154,8 @@ class ClientHookRunner:
             part = self._call(entry, "before_training", inputs)
             if entry.is_custom:
                 result_checks.check_adjustments(entry, part, len(clients), self.hooks.setup.layout)
+                if not self.hooks.zeroes_nonfinite_updates:
+                    result_checks.check_finite_adjustments(entry, part)
             lane.shifts[index] = part.shift
             try:
                 parts = parts.merge(part)
@@ -341,17 +343,20 @@ class ClientHookRunner:
         count, size = len(self._current.clients), self.hooks.setup.layout.size
         declared = {name: initial.shape for name, initial in entry.state.items()} | dict(entry.uploads)
         declared |= dict.fromkeys(entry.hook.stored_vectors, (size,))
+        # State can depend on the data without noise, so it must not make a private client fail.
+        unchecked = set(entry.state_names if self.hooks.zeroes_nonfinite_updates else ())
         if method == "after_training" and entry.is_strategy and isinstance(returned, Mapping):
             summed = {request.of for request in self.task.sums.values() if isinstance(request, LinearSum)}
             others = {name: rows for name, rows in returned.items() if name not in declared}
             others = result_checks.check_undeclared_vectors(entry, others, self.sent_names, summed, (count, size))
             known = {name: rows for name, rows in returned.items() if name in declared}
-            checked = others | result_checks.check_arrays(entry, method, known, declared, count)
+            checked = others | result_checks.check_arrays(entry, method, known, declared, count, unchecked=unchecked)
             return {name: checked[name] for name in returned}
         shapes = dict.fromkeys(self.sent_names - {DELTA, BUFFERS, *self.hooks.uploads}, (size,))
         allowed = shapes | {name: rows.shape[1:] for name, rows in given.items()} | declared
-        any_delta = any(isinstance(request, RowBlocks) for request in self.task.sums.values())
-        return result_checks.check_arrays(entry, method, returned, allowed, count, any_delta=any_delta)
+        if any(isinstance(request, RowBlocks) for request in self.task.sums.values()):
+            unchecked.add(DELTA)
+        return result_checks.check_arrays(entry, method, returned, allowed, count, unchecked=unchecked)
 
     def close(self) -> None:
         """Release the lanes' arrays now. Bound hooks refer back to this object, so it can outlive its task."""

@@ -195,13 +195,15 @@ class _ClientAppTrainer:
                 raise PluginError(f"{self._location}: the ClientApp returned {len(arrays)} arrays, but {expected}")
             arrays = {name: arrays[str(index)] for index, name in enumerate(names)}
         trained = self._model.load_state_dict(arrays, self._location, "of the arrays in the reply,")
-        delta = self._model.require_finite_update(trained - start[: self._model.layout.size], self._location)
+        delta = trained - start[: self._model.layout.size]
+        if not self._work.tolerates_nonfinite:
+            self._model.require_finite_update(delta, self._location)
         return CustomTrainingResult(
             delta,
             self._model.read_buffers(),
             1,
             int(examples),
-            convert_user_metrics_to_floats(metrics, self._location),
+            convert_user_metrics_to_floats(metrics, self._location, any_float=self._work.tolerates_nonfinite),
             state,
         )
 
