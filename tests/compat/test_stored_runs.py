@@ -25,7 +25,7 @@ from fedsim.metrics import METRICS
 from fedsim.metrics.spool import UndeliveredEventFile
 from fedsim.study.verify import verify
 from tests.compat.freeze import RELEASES
-from tests.compat.write_files import MORE_ROUNDS, ROUNDS, fingerprint
+from tests.compat.write_files import MORE_ROUNDS, ROUNDS, RUNS, fingerprint
 
 Unpack = Callable[[str], Path]
 VERSIONS = sorted(path.name for path in RELEASES.iterdir())
@@ -45,7 +45,12 @@ def stored_names(release: str) -> list[str]:
         return sorted(Path(name).name for name in archive.getnames() if Path(name).parent.name == "expected")
 
 
-RUNS = [(release, name) for release in VERSIONS for name in stored_names(release) if name not in CORRECTED]
+STORED = [
+    pytest.param(release, name, marks=() if name in (*RUNS[release], *EXACT) else pytest.mark.full)
+    for release in VERSIONS
+    for name in stored_names(release)
+    if name not in CORRECTED
+]
 this_machine = cache(fingerprint)
 
 
@@ -59,7 +64,7 @@ def assert_verifies(name: str, **options: int) -> None:
     assert [line for line in found.differences if is_bitwise(name) or not ROUNDING.match(line)] == []
 
 
-@pytest.mark.parametrize(("release", "name"), RUNS)
+@pytest.mark.parametrize(("release", "name"), STORED)
 def test_a_stored_run_verifies_and_resumes_to_the_result_of_its_release(
     release: str, name: str, unpack: Unpack
 ) -> None:

@@ -70,6 +70,13 @@ def test_other_settings_are_another_study(release: str, unpack: Unpack) -> None:
     assert compare(seeds=1, out=study, client__clip_norm=0.25) == [False] * 2  # Release 0.1 had no such key.
 
 
+def test_a_study_of_networks_is_reused_although_new_runs_have_another_kernel(unpack: Unpack) -> None:
+    unpack("0.4")
+    before = run_ids()
+    assert [entry.outcome.was_reused for entry in fedsim.compare("networks.yaml", seeds=1).entries] == [True] * 2
+    assert run_ids() == before
+
+
 def test_a_run_with_a_corrected_result_is_trained_again_with_a_reason(unpack: Unpack) -> None:
     unpack("0.2")
     Path("runs/study").mkdir()

@@ -41,6 +41,11 @@ TOY = BASE | EXACT
 NORMED = {"model": {"name": "./net.py:Net", "buffers": "local"}}
 BUFFERED = {"server": {"kind": "buffered", "buffer": 2}, "devices": {"steps_per_s": [1, 2, 4, 8]}}
 ROLORA = {"rank": 2, "targets": ["body"], "train": ["head"], "method": "rolora"}
+IMAGES = BASE | {"data": {"dataset": "npz", "path": "data/images.npz", "clients": 4, "divide_by": 4}}
+CNN = IMAGES | {"model": {"name": "cnn", "channels": [8, 16], "dense": []}}
+MOMENTUM = {"client": BASE["client"] | {"momentum": 0.9, "weight_decay": 0.01}}
+DP_SGD = {"privacy": {"kind": "dp_sgd", "clip": 1.0, "noise": 0.5, "delta": 1e-3}}
+CROWD = {"data": {"dataset": "digits", "clients": 12}, "participation": {"kind": "full"}}
 RUNS: dict[str, dict[str, dict[str, Any]]] = {
     "0.1": {
         "exact": TOY | {"strategy": {"name": "fedstale", "beta": 0.5}},
@@ -69,6 +74,20 @@ RUNS: dict[str, dict[str, dict[str, Any]]] = {
         "rolora": BASE | {"model": {"name": "./late.py:Net", "buffers": "average", "lora": ROLORA}},
         "loop": BASE | {"client": BASE["client"] | {"work": "./late.py:Loop"}},
         "table": BASE | {"data": {"dataset": "table", "path": "data/table.csv", "label": "y", "client": "site"}},
+    },
+    "0.4": {
+        "stack": BASE | MOMENTUM | {"model": {"name": "mlp", "hidden": [128]}},
+        "log-softmax": BASE | {"model": {"name": "./kernels.py:LogSoftmax"}},
+        "dense": BASE | MOMENTUM | {"model": {"name": "./kernels.py:Dense"}},
+        "vmap": BASE | CROWD | {"model": {"name": "./kernels.py:Mapped"}},
+        "sequential": BASE | MOMENTUM | {"model": {"name": "mlp_dropout", "hidden": [16]}},
+        "convolution": CNN | MOMENTUM,
+        "strips": IMAGES | {"model": {"name": "cnn", "channels": [6], "kernel": 5, "dense": []}},
+        "normed": IMAGES | {"model": {"name": "./kernels.py:Normed", "buffers": "average"}},
+        "tuned": IMAGES | {"model": {"name": "./kernels.py:Residual", "buffers": "average"}},
+        "features": IMAGES | {"model": {"name": "./kernels.py:Frozen"}},
+        "dp-mlp": BASE | DP_SGD | {"model": {"name": "mlp", "hidden": [16]}},
+        "dp-cnn": CNN | DP_SGD | {"client": BASE["client"] | {"batch_size": 72}},
     },
 }
 """Scenarios by the first release that supports them."""
@@ -149,6 +168,46 @@ class Loop:
         return LocalTrainingResult(module, {"loss": loss.item()}, (state or 0) + 1)
 """
 """A model whose last declared layer is not its head, and a training loop with state."""
+KERNELS = """from torch import nn
+
+
+class LogSoftmax(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Flatten(), nn.Linear(64, 4), nn.ReLU(), nn.Linear(4, 10), nn.LogSoftmax(1))
+
+
+class Dense(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Flatten(), nn.Linear(64, 4), nn.LayerNorm(4), nn.Tanh(), nn.Linear(4, 10))
+
+
+class Mapped(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Flatten(), nn.Linear(64, 4), nn.Softplus(), nn.Linear(4, 10))
+
+
+class Normed(nn.Sequential):
+    def __init__(self):
+        layers = nn.Conv2d(3, 8, 3), nn.BatchNorm2d(8), nn.ReLU(), nn.MaxPool2d(2), nn.Dropout(0.2)
+        super().__init__(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(8, 2))
+
+
+class Residual(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.stem, self.conv = nn.Conv2d(3, 8, 3), nn.Conv2d(8, 8, 3, padding=1)
+        self.norm, self.head = nn.BatchNorm2d(8), nn.Linear(8, 2)
+
+    def forward(self, x):
+        x = self.stem(x).relu()
+        return self.head((x + self.norm(self.conv(x))).relu().mean((2, 3)))
+
+
+class Frozen(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Conv2d(3, 8, 5).requires_grad_(False), nn.MaxPool2d(4), nn.Flatten(), nn.Linear(72, 2))
+"""
+"""A model for each kernel that no built-in model reaches cheaply."""
 
 
 def fingerprint() -> str:
@@ -193,6 +252,10 @@ def write_inputs(release: str) -> None:
         Path("late.py").write_text(LATE)
         rows = [f"s{row % 4},{generator.normal():.3f},{generator.normal():.3f},{row // 4 % 2}\n" for row in range(80)]
         Path("data/table.csv").write_text("site,a,b,y\n" + "".join(rows))
+    if release >= "0.4":
+        Path("kernels.py").write_text(KERNELS)
+        images = generator.integers(0, 4, (37, 3, 16, 16), np.uint8)
+        np.savez("data/images.npz", x=images[np.arange(400) % 37], y=np.arange(400) % 37 % 2)
 
 
 def write_runs(release: str) -> None:
@@ -219,6 +282,8 @@ def write_studies(release: str) -> None:
     command("sweep", scenario_file("sweep", SWEEP), *serial)
     if release != "0.1":
         command("reproduce", scenario_file("card", CARD), "--out", "runs/card", *serial)
+    if release >= "0.4":
+        command("compare", scenario_file("networks", CNN | {"compare": COMPARE["compare"]}), "--seeds", "1", *serial)
     for path in [*Path("runs").rglob("*")]:  # Pictures and pages are large, and fedsim never reads them.
         if path.suffix in (".png", ".html", ".svg", ".pdf"):
             path.unlink()
