@@ -32,6 +32,7 @@ from fedsim.core import ClientData, Examples, FedsimError, LocalTrainingConfig, 
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.model_input_fields import find_input_fields
+from fedsim.core.numeric_rules import CURRENT_RULES, KERNELS_OF_0_3, NumericRules
 from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.modules import random_generators
@@ -109,8 +110,10 @@ class Evaluator:
         sized_for: str | None = None,
         kernel: str = "sequential",
         *,
+        rules: NumericRules = CURRENT_RULES,
         earlier_kernels: bool = False,
     ) -> None:
+        self._rules = rules
         self.array_device = TrainingDevice(device) if isinstance(device, str) else device
         self._device = self.array_device.device
         set_reproducible_numerics(str(self._device))
@@ -150,12 +153,14 @@ class Evaluator:
 
     def use_training_kernel_speedups(self, kernel: str, *, earlier: bool = False) -> None:
         """Make evaluation use the same convolution speedups as the local training implementation named `kernel`."""
-        self._forward = choose_evaluation_forward_fn(self._module, kernel, self.data.input_shape, earlier=earlier)
-        self._kernel, self._earlier_kernels = kernel, earlier
+        if earlier:
+            self._rules &= KERNELS_OF_0_3
+        self._forward = choose_evaluation_forward_fn(self._module, kernel, self.data.input_shape, rules=self._rules)
+        self._kernel = kernel
 
     @cached_property
     def _cached_forward(self) -> CachedForward | None:
-        if self._earlier_kernels or not self.may_cache_features:
+        if not self._rules.caches_features or not self.may_cache_features:
             return None
         tuned = self._kernel in TUNED_KERNELS
         backbone = find_cacheable_backbone(self._config, self._module, self._read_trial_batch, tuned=tuned)
@@ -184,7 +189,7 @@ class Evaluator:
                 row[:, fields.columns["input_ids"]] = x[:1, fields.columns["input_ids"]]
             return choose_batch_size(estimate_activation_bytes_per_example(self._module, row), self._sized_for)
         size = choose_batch_size(measure_memory_per_example(self._module, x), self._sized_for)
-        is_tuned = self._kernel in TUNED_KERNELS and not self._earlier_kernels and self._sized_for == "cpu"
+        is_tuned = self._kernel in TUNED_KERNELS and self._rules.tuned_evaluation and self._sized_for == "cpu"
         return min(size, CONVOLUTION_BATCH_SIZE) if is_tuned else size
 
     def check_model_and_loss(self) -> None:
@@ -343,7 +348,7 @@ class Evaluator:
     @cached_property
     def _can_stack_own_models(self) -> bool:
         """Whether batched products can serve. Their rounding changes an accuracy only if two logits almost tie."""
-        if self._kernel != "stack" or self._earlier_kernels or not self._counts_hits or self._module_buffers:
+        if self._kernel != "stack" or not self._rules.tuned_evaluation or not self._counts_hits or self._module_buffers:
             return False
         return not self._config.is_custom_module or predicts_as_plain_mlp(self._module, self._read_trial_batch())
 
@@ -369,7 +374,7 @@ class Evaluator:
         if self._fine_tuning is None or self._fine_tuning[0] != work:
             seed = rng.derive_rng_key(self._seed, "evaluate.personal") >> 65  # A scenario's seed also has 63 bits.
             # Frozen weights may be random, so the module needs the run's seed. Release 0.2 used the batch seed.
-            model_seed = seed if work.began_in_old_release else self._seed
+            model_seed = self._seed if work.rules.sizes_by_memory else seed
             cached = replace(work, caches_features=True)
             trainer = Trainer(self._config, cached, self.data, model_seed, str(self._device), self._loss)
             self._fine_tuning = work, trainer.with_training_settings(work, seed)

@@ -238,9 +238,7 @@ class Trainer:
             self._module_check = CustomModelCheckResult("sequential", "the model is pretrained")
         elif config.is_custom_module or loss.is_custom:
             sample = self._get_batch_for_model_check()
-            self._module_check = check_custom_model(
-                config, module, *sample, loss, self._outputs, earlier_kernels=self.work.earlier_kernels
-            )
+            self._module_check = check_custom_model(config, module, *sample, loss, self._outputs, rules=self.work.rules)
         device = str(self._device)
         choice = choose_kernel(
             config, self.work, module, shape, device, loss, tokens=self._tokens, module_check=self._module_check
@@ -251,7 +249,7 @@ class Trainer:
             return choice
         # In a very deep network, PyTorch's own rounding exceeds the check's tolerance. The tests cover these models.
         is_standard = isinstance(config, NormalizedNetwork) and not loss.is_custom
-        if is_standard and self._device.type == "cpu" and not self.work.earlier_kernels:
+        if is_standard and self._device.type == "cpu" and self.work.rules.extended_convnets:
             return choice
         if self._device.type == "cuda" and self._module_check is not None and self._module_check.is_stateful:
             choice = choose_stateful_lanes(choice, config, self.work, module, loss, *sample)
@@ -527,9 +525,8 @@ class Trainer:
         return self._one_batch_trainer.train_lanes(params, clients, round)
 
     def _create_plain_trainer(self, work: LocalTrainingConfig) -> Trainer:
-        untuned = self.kernel_choice.kernel not in TUNED_KERNELS
-        work = replace(work, began_in_old_release=self.work.began_in_old_release, untuned_convolutions=untuned)
-        work = replace(work, earlier_kernels=self.work.earlier_kernels)
+        tuned = self.kernel_choice.kernel in TUNED_KERNELS
+        work = replace(work, rules=replace(self.work.rules, tuned_convolutions=tuned))
         if self._device.type == "cuda":  # these lanes must fit into the host's share of the GPU too
             work = replace(work, lane_bytes=self.work.lane_bytes)
         # The exact objective has no gradient noise.

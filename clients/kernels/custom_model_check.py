@@ -22,6 +22,7 @@ from fedsim.clients.kernels.lanes.dense_tracing import trace_dense_network
 from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
 from fedsim.clients.reproducible_numerics import without_tf32
 from fedsim.core import ScenarioError
+from fedsim.core.numeric_rules import CURRENT_RULES, NumericRules
 from fedsim.models import Model
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers, find_norm_layers_with_running_stats
@@ -75,7 +76,14 @@ class CustomModelCheckResult:
 
 
 def check_custom_model(
-    config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int, *, earlier_kernels: bool = False
+    config: Model,
+    module: nn.Module,
+    x: Tensor,
+    y: Tensor,
+    loss: Loss,
+    outputs: int,
+    *,
+    rules: NumericRules = CURRENT_RULES,
 ) -> CustomModelCheckResult:
     """Test a custom model on the batch (x, y), and return the fastest implementation of local training that suits it.
 
@@ -136,7 +144,7 @@ def check_custom_model(
         add_noise_to_weights(list_trainable_parameters(module))
         if loss.has_analytic_gradient and is_plain_mlp(module, x):
             return CustomModelCheckResult("stack")
-        for log_softmax in () if earlier_kernels else (False, True):
+        for log_softmax in (False, True) if rules.avoids_vmap else ():
             is_mlp = is_plain_mlp(module, x, log_softmax=log_softmax)
             if is_mlp and is_cross_entropy(loss, module(x), y, of_log_softmax=log_softmax):
                 return CustomModelCheckResult("stack", stack_loss=CrossEntropy())
@@ -144,7 +152,7 @@ def check_custom_model(
             # PyTorch warns that vmap is slow for an LSTM, which is why `lane: auto` does not use it.
             warnings.filterwarnings("ignore", "There is a performance drop.*mkldnn_rnn_layer")
             result = _check_vmap_gradients(module, x, y, loss)
-        if result.kernel != "vmap" or result.unused_parameters or earlier_kernels or x.is_cuda:
+        if result.kernel != "vmap" or result.unused_parameters or not rules.avoids_vmap or x.is_cuda:
             return result
         return replace(result, dense_stepper=trace_dense_network(module, loss, x, y))
 

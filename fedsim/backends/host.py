@@ -101,7 +101,7 @@ class Host:
         # Custom training and the quadratic problem take and return NumPy arrays, so their updates stay on the CPU.
         self.device = CPU if kernel in ("custom", "quadratic") else device
         settings = plan.model, data, plan.client_weights, device, plan.task, plan.seed, plan.evaluation_batch
-        self._evaluator = cache(partial(Evaluator, *settings, kernel=kernel, earlier_kernels=plan.work.earlier_kernels))
+        self._evaluator = cache(partial(Evaluator, *settings, kernel=kernel, rules=plan.work.rules))
         self.hooks = HookList(plan.client_hooks, self.trainer.create_client_setup())
         kind = BufferedAsyncNode if plan.buffered else plan.node_type
         self.nodes: dict[int, Node] = {}

@@ -15,6 +15,7 @@ from fedsim.core.client_hooks import BUILT_IN, AnyClientHooks, ClientHooks
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.flower_project import Value, find_learning_rate_option, read_flower_project
+from fedsim.core.numeric_rules import CURRENT_RULES, KERNELS_OF_0_3, NumericRules
 from fedsim.core.objective import AnyObjective
 from fedsim.core.schedule import AnySchedule
 from fedsim.core.training_method import AnyTrainingMethod, BuiltInTraining, get_catalog
@@ -124,18 +125,17 @@ class LocalTrainingConfig:
     a random crop of the original size. `crop_mean` pads with the mean color of `data.normalise` instead. `flip`
     mirrors horizontally with probability 1/2.
     """
-    untuned_convolutions: bool = field(default=False, compare=False, repr=False, metadata={"internal": True})
-    """Whether `TUNED_KERNELS` are ruled out, because the run began with another kernel."""
-    earlier_kernels: bool = field(default=False, repr=False, metadata={"internal": True})
-    """Whether the run began under earlier rules for choosing kernels. It keeps them, and thus its rounding."""
+    rules: NumericRules = field(default=CURRENT_RULES, repr=False, metadata={"internal": True})
+    """The choices that set how the run rounds."""
     caches_features: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether clients may train on the cached features of a frozen backbone, because no hook needs their inputs."""
-    began_in_old_release: bool = field(default=False, repr=False, metadata={"internal": True})
-    """Whether release 0.1 or 0.2 began the run. Its lanes and evaluation batches then keep their sizes."""
-    head_by_declaration: bool = field(default=False, repr=False, metadata={"internal": True})
-    """Whether the default head is the layer declared last, because release 0.3 began the run."""
     tolerates_nonfinite: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether NaN and infinity make no client fail, because the run reports epsilon and a failure would reveal data."""
+    # These four keywords of release 0.4 only restrict `rules`.
+    untuned_convolutions: bool = field(default=False, compare=False, repr=False, metadata={"internal": True})
+    earlier_kernels: bool = field(default=False, repr=False, metadata={"internal": True})
+    began_in_old_release: bool = field(default=False, repr=False, metadata={"internal": True})
+    head_by_declaration: bool = field(default=False, repr=False, metadata={"internal": True})
     precision: Literal["float32", "bfloat16"] = field(default="float32", metadata=ADDED_LATER)
     """The precision of the forward and backward pass in training. bfloat16 uses PyTorch's autocast. The trained
     parameters, the loss, the optimizer and evaluation stay in float32.
@@ -161,6 +161,16 @@ class LocalTrainingConfig:
         """If neither `local_steps` nor `local_epochs` is set, use the training method's default number of steps."""
         if self.work.default_steps is not None and self.local_steps is None and self.local_epochs is None:
             object.__setattr__(self, "local_steps", self.work.default_steps)
+        if self.earlier_kernels:
+            object.__setattr__(self, "rules", self.rules & KERNELS_OF_0_3)
+        if self.untuned_convolutions or self.began_in_old_release or self.head_by_declaration:
+            allowed = NumericRules(
+                native=False,
+                tuned_convolutions=not self.untuned_convolutions,
+                sizes_by_memory=not self.began_in_old_release,
+                head_by_order=not self.head_by_declaration,
+            )
+            object.__setattr__(self, "rules", self.rules & allowed)
 
     def create_client_hooks(self) -> tuple[ClientHooks, ...]:
         """Return the hooks that this section puts on the clients."""

@@ -39,6 +39,7 @@ from fedsim.clients.kernels.convnets.convnet_tuning import (
     reorder_layers_for_speed,
 )
 from fedsim.clients.kernels.convnets.norm_layers import BatchNorm
+from fedsim.core.numeric_rules import CURRENT_RULES, NumericRules
 from fedsim.models.modules import input_output_hooks, random_generators
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.fx_tracing import trace
@@ -162,17 +163,17 @@ class TracedLayerSequence:
 
 
 def trace_module_into_layer_sequence(
-    module: nn.Module, input_shape: tuple[int, ...], *, earlier: bool = False, evaluation: bool = False
+    module: nn.Module, input_shape: tuple[int, ...], *, rules: NumericRules = CURRENT_RULES, evaluation: bool = False
 ) -> TracedLayerSequence | None:
     """Convert a convolutional network to a sequence of fedsim's faster layers. Return None if that is impossible.
 
-    The result is valid only for the module's current mode, train or eval. `earlier` is the run's `earlier_kernels`. A
+    The result is valid only for the module's current mode, train or eval. A
     chain for `evaluation` has no backward pass.
     """
     # torch.fx traces the forward pass. The traced layers must then reproduce the module's output and its random draws.
     # That test uses fixed random weights and inputs, so that all processes come to the same conclusion.
     if (
-        not _may_be_chain(module, earlier=earlier)
+        not _may_be_chain(module, earlier=not rules.extended_convnets)
         or has_pytorch_hooks(module)
         or may_module_crash_in_channels_last(module)
     ):
@@ -183,7 +184,7 @@ def trace_module_into_layer_sequence(
             weight.uniform_(-1.0, 1.0).mul_((len(weight) / weight.numel()) ** 0.5)
         try:
             return _build_layer_chain(
-                module, torch.rand((_TRIAL_EXAMPLES, *input_shape)), earlier=earlier, evaluation=evaluation
+                module, torch.rand((_TRIAL_EXAMPLES, *input_shape)), rules=rules, evaluation=evaluation
             )
         except Exception as error:  # Tracing fails with many types of error. A broken module is reported elsewhere.
             if is_allocation_error(error):
@@ -207,11 +208,12 @@ def _may_be_chain(module: nn.Module, *, earlier: bool) -> bool:
     )
 
 
-def _build_layer_chain(module: nn.Module, x: Tensor, *, earlier: bool, evaluation: bool) -> TracedLayerSequence:
+def _build_layer_chain(module: nn.Module, x: Tensor, *, rules: NumericRules, evaluation: bool) -> TracedLayerSequence:
     """Trace a module, and check that the layers reproduce its output and its buffers on the batch `x`."""
     random_generators.seed_global_generators(_TRIAL_SEED)
     with restoring_module_tensors(module):
         expected = [module(x.clone()), *(buffer.clone() for buffer in module.buffers())]
+    earlier = not rules.extended_convnets
     rng_state = torch.get_rng_state()
     graph = trace_without_side_effects(module, earlier=earlier)
     reader = _FxGraphTranslator(module, graph, earlier=earlier)
@@ -222,7 +224,7 @@ def _build_layer_chain(module: nn.Module, x: Tensor, *, earlier: bool, evaluatio
     weights = list_trainable_parameters(module)
     folded = fold_norms(reader.layers, len(weights)) if evaluation else ()
     layers, first_trainable = reorder_layers_for_speed(
-        reader.layers, reader.images, weights, earlier=earlier, evaluation=evaluation
+        reader.layers, reader.images, weights, rules=rules, evaluation=evaluation
     )
     largest = max(
         value.numel() for node, value in reader.env.items() if node.op != "get_attr" and isinstance(value, Tensor)

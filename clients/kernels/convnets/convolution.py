@@ -35,6 +35,7 @@ from fedsim.clients.kernels.data_loading import LocalStepMinibatches
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
+from fedsim.core.numeric_rules import CURRENT_RULES, NumericRules
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.restore_after_forward import restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
@@ -215,7 +216,7 @@ class OptimizedConvSequentialKernel(SequentialKernel):
 
 
 def find_convolution_speedups(
-    module: nn.Module, input_shape: tuple[int, ...], *, earlier: bool = False
+    module: nn.Module, input_shape: tuple[int, ...], *, rules: NumericRules = CURRENT_RULES
 ) -> ConvolutionSpeedups:
     """Return whether a module can use the channels-last format and Winograd's algorithm in its current mode."""
     parts = [*module.modules()]
@@ -223,8 +224,10 @@ def find_convolution_speedups(
     gains = images and not any(isinstance(part, _SLOWER_WITH_CHANNELS_LAST) for part in parts)
     plain = ConvolutionSpeedups(channels_last=False, winograd=winograd.has_winograd_layer(module))
     if gains and not may_module_crash_in_channels_last(module):
-        for adapts_calls in (False,) if earlier else (False, True):
-            tuning = replace(plain, channels_last=True, adapts_calls=adapts_calls, skips_small_batches=not earlier)
+        for adapts_calls in (False, True) if rules.extended_convnets else (False,):
+            tuning = replace(
+                plain, channels_last=True, adapts_calls=adapts_calls, skips_small_batches=rules.special_convolutions
+            )
             if _accepts_channels_last(module, input_shape, tuning):
                 return tuning
     return plain
@@ -253,20 +256,20 @@ def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...], tuni
 
 
 def choose_evaluation_forward_fn(
-    module: nn.Module, kernel: str, input_shape: tuple[int, ...], *, earlier: bool = False
+    module: nn.Module, kernel: str, input_shape: tuple[int, ...], *, rules: NumericRules = CURRENT_RULES
 ) -> Callable[[Tensor], Tensor]:
     """Return the function that computes a module's output during evaluation, with the same speedups as in training.
 
     `kernel` is the name of the implementation of local training. Without speedups, the result is the module itself.
-    `earlier` is the run's `earlier_kernels`. The function reads the module's current parameters and buffers.
+    The function reads the module's current parameters and buffers.
     """
     chain = None
     if kernel == ConvolutionKernel.name:
-        chain = trace_module_into_layer_sequence(module, input_shape, earlier=earlier, evaluation=True)
+        chain = trace_module_into_layer_sequence(module, input_shape, rules=rules, evaluation=True)
     # Dropout that stays on in eval mode draws a mask for the whole batch.
     if chain is not None and not chain.has_dropout:
         factor = _EVALUATION_PASS_ENTRIES // (EVALUATION_PASS_SIZE * chain.largest_output)
-        pass_size = EVALUATION_PASS_SIZE * (1 if earlier else min(max(factor, 1), 4))
+        pass_size = EVALUATION_PASS_SIZE * (min(max(factor, 1), 4) if rules.tuned_evaluation else 1)
 
         def run_chain(x: Tensor) -> Tensor:
             state = chain.prepare_evaluation(module)
@@ -277,8 +280,8 @@ def choose_evaluation_forward_fn(
 
         return run_chain
     if kernel == OptimizedConvSequentialKernel.name:
-        tuning = find_convolution_speedups(module, input_shape, earlier=earlier)
-        forward = module if earlier else fold_module(module, input_shape)
+        tuning = find_convolution_speedups(module, input_shape, rules=rules)
+        forward = fold_module(module, input_shape) if rules.tuned_evaluation else module
 
         def run_tuned(x: Tensor) -> Tensor:
             with tuning.winograd_context(), tuning.memory_format_context():

@@ -34,6 +34,11 @@ def is_loading_saved_scenario() -> bool:
     return _accepted.get()
 
 
+def get_first_format() -> int | None:
+    """Return the format in which the stored run that is being loaded began, or None if there is no such run."""
+    return _first_format.get()
+
+
 def began_before_format(version: int) -> bool:
     """Return whether a stored run is being loaded that began before this format of the run folder."""
     first = _first_format.get()

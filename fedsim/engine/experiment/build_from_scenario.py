@@ -22,10 +22,11 @@ from fedsim.core import (
 from fedsim.core.config.input_files import HashedInputFile, require_unchanged_input_files
 from fedsim.core.config.saved_scenarios import (
     began_before_format,
-    is_loading_run_from_old_release,
+    get_first_format,
     is_loading_saved_scenario,
 )
 from fedsim.core.contracts import Parameters, Vector
+from fedsim.core.numeric_rules import RULES_BY_FORMAT
 from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyData
 from fedsim.data.reading.arrays import detect_channels_last
@@ -206,10 +207,9 @@ def _build_experiment_components(
         key = "server.examples" if scenario.server.examples else "strategy.root_examples"
         data, server_examples = take_server_examples(data, count, scenario.seed, held_out, key)
     info = build_environment_info(scenario, data, inputs)
-    if is_loading_run_from_old_release():
-        scenario = replace(scenario, client=replace(scenario.client, began_in_old_release=True))
-    if began_before_format(3):
-        scenario = replace(scenario, client=replace(scenario.client, head_by_declaration=True))
+    if first_format := get_first_format():
+        rules = scenario.client.rules & RULES_BY_FORMAT[first_format]
+        scenario = replace(scenario, client=replace(scenario.client, rules=rules))
     server = scenario.buffered_server
     devices = Devices() if scenario.devices is None and server is not None else scenario.devices
     process, clock = build_process_and_clock(scenario.participation, devices, info)

@@ -423,15 +423,16 @@ class Experiment:
         On first access, the model and the loss are tried on two data examples, so that errors in them appear early.
         """
         scenario = self.scenario
-        rows = scenario.evaluate.batch_size or (DEFAULT_BATCH_SIZE if scenario.client.began_in_old_release else None)
+        rules = scenario.client.rules
+        rows = scenario.evaluate.batch_size or (None if rules.sizes_by_memory else DEFAULT_BATCH_SIZE)
         weights = self.population.weights
-        evaluator = Evaluator(scenario.model, self.data, weights, "cpu", self.task, scenario.seed, rows, self.device)
+        evaluator = Evaluator(
+            scenario.model, self.data, weights, "cpu", self.task, scenario.seed, rows, self.device, rules=rules
+        )
         if self.task is not None:
             # This explains a faulty model or loss better than building the trainer would.
             evaluator.check_model_and_loss()
-            evaluator.use_training_kernel_speedups(
-                self.trainer.kernel_choice.kernel, earlier=scenario.client.earlier_kernels
-            )
+            evaluator.use_training_kernel_speedups(self.trainer.kernel_choice.kernel)
         return evaluator
 
     @cached_property

@@ -23,6 +23,7 @@ from fedsim.core.contracts import Parameters
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.core.local_training import TUNED_KERNELS
+from fedsim.core.numeric_rules import KERNELS_OF_0_3, RULES_BY_FORMAT, NumericRules
 from fedsim.core.state_serialization import save_arrays
 from fedsim.metrics import output_paths
 from fedsim.metrics.rounds_csv import count_complete_rounds
@@ -292,10 +293,10 @@ def _upgrade_run_metadata_from_format_1(metadata: dict[str, Any]) -> dict[str, A
     return {"inputs": None, "scenario_hash": None, **metadata, "first_format": 1}
 
 
-# Format 3 has the keys of format 2. It marks the runs that read their inputs as release 0.4 does.
-RUN_FORMAT = VersionedFormat("run folder", (_upgrade_run_metadata_from_format_1, dict))
+# Formats 3 and 4 need no conversion. They mark the runs that read and round as releases 0.4 and 0.5 do.
+RUN_FORMAT = VersionedFormat("run folder", (_upgrade_run_metadata_from_format_1, dict, dict))
 KERNEL_RULES = 2
-"""The version of the rules that choose a model's kernel and lane size. A run keeps the rules with which it began."""
+"""Marks a run that chooses its PyTorch kernel as release 0.4 does. Later changes follow from the folder's format."""
 METADATA_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
 """The exceptions that reading a run's metadata file (.run.json) raises if the file is missing or damaged."""
 
@@ -388,6 +389,8 @@ class RunMetadata:
             raise TypeError(f"`scenario` in {METADATA_FILE} must be a mapping with a `folder`")
         if not isinstance(metadata["scenario"]["memory"], dict):
             raise TypeError(f"`scenario.memory` in {METADATA_FILE} must be a mapping")
+        if int(metadata["first_format"]) not in RULES_BY_FORMAT:
+            raise ValueError(f"`first_format` in {METADATA_FILE} is unknown")
         run_folder = metadata.get("folder") or (metadata.get("began") or [None])[-1]
         return cls(
             str(metadata["run"]),
@@ -400,6 +403,14 @@ class RunMetadata:
             metadata.get("cpu_kernel"),
             int(metadata.get("kernel_rules", 1)),
         )
+
+    @property
+    def rules(self) -> NumericRules:
+        """The numeric rules with which the run began."""
+        rules = RULES_BY_FORMAT[self.first_format]
+        if self.kernel_rules < KERNEL_RULES:
+            return replace(rules & KERNELS_OF_0_3, tuned_convolutions=self.kernel in TUNED_KERNELS)
+        return rules
 
     def describe_bug_fixes_since_run(self, scenario: Scenario) -> list[str]:
         """Describe each numerical bug fix that was released after this run began and that affects its results."""
@@ -491,11 +502,9 @@ def read_previous_run(folder: Path) -> PreviousRun:
     current, *earlier = list_current_and_legacy_hashes(now, inputs)
     # A run and its checkpoints keep the hash with which the run began. Only release 0.1 did not record it.
     stored = metadata.scenario_hash or earlier[-1]
-    earlier_kernels = metadata.kernel_rules < KERNEL_RULES
-    untuned = earlier_kernels and metadata.kernel not in TUNED_KERNELS
     return PreviousRun(
         metadata.run,
-        replace(now, client=replace(now.client, untuned_convolutions=untuned, earlier_kernels=earlier_kernels)),
+        replace(now, client=replace(now.client, rules=metadata.rules)),
         stored if stored in earlier else current,
         before.rounds,
         inputs,
