@@ -138,6 +138,8 @@ def do_runs_differ_in_participants(first: RunResult, second: RunResult, *, all_r
         # If no client failed to reply, equal hashes of the selected clients imply equal participants.
         if all_replied:
             return False
+    if first.curves is not None or second.curves is not None:  # A recorded run has no folder to look into.
+        return False
     sizes = [read_rounds_csv(run.folder)["cohort_size"][:last].tolist() for run in (first, second)]
     hashes = [_hash_participants(run, last) for run in (first, second)]
     return sizes[0] != sizes[1] or ("" not in hashes and hashes[0] != hashes[1])

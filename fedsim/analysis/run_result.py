@@ -11,6 +11,8 @@ from fedsim.metrics.registry import MAIN_METRICS
 
 SUCCESS_STATUSES = ("completed", "stopped")
 """The statuses of a successful run."""
+NOT_RUN = "not run"
+"""The status of a run outside the part of a card that was asked for."""
 
 
 @dataclass(frozen=True)

@@ -87,13 +87,13 @@ class GridSearchResults:
 
         A better value of such a hyperparameter may lie outside the grid.
         """
-        return tuple(
-            key
-            for key, value in point.values.items()
-            if len(self.axes[key]) > 1
-            and all(isinstance(other, int | float) and not isinstance(other, bool) for other in self.axes[key])
-            and value in (min(self.axes[key]), max(self.axes[key]))
-        )
+        edges = []
+        for key, value in point.values.items():
+            tried = [other.values[key] for other in self.grid_points if other.label == point.label]
+            is_numeric = all(isinstance(other, int | float) and not isinstance(other, bool) for other in tried)
+            if is_numeric and min(tried) < max(tried) and value in (min(tried), max(tried)):
+                edges.append(key)
+        return tuple(edges)
 
     def describe_candidate_selection(self, point: TuningCandidateResult) -> str:
         """Return a table note that says whether grid search picked a hyperparameter combination.

@@ -13,6 +13,7 @@ from fedsim.metrics.registry import check_target_in_metric_range, explain_unrank
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, RoundSelector, check_claimed_metric_and_round
 
 NonEmptyText = Annotated[str, MinLen(1)]
+BYTES_SENT, BYTES_STORED = "bytes_sent", "bytes_stored"
 NOT_READ = "not read"
 MISSING_TARGET_MESSAGE = "needs card.target, the value that the metric has to reach"
 
@@ -64,6 +65,37 @@ class PublishedResult:
     at: RoundSelector = field(default=None, metadata=ADDED_LATER)
     """The round that the paper's result refers to, or `best` for the best evaluation. The default is the end of the
     run."""
+    setting: str | None = field(default=None, metadata=ADDED_LATER)
+    """The name of a setting under `across:`, with the values of several axes joined by ", ". The default is all."""
+    tolerance: Annotated[float, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
+    """The value is met if the mean over the seeds is at most this far from it. With null, it gets no verdict."""
+    at_most: bool = field(default=False, metadata=ADDED_LATER)
+    """Whether any lower mean meets the value too."""
+
+
+Grid = Mapping[str, Annotated[tuple[Any, ...], MinLen(1)]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class CardTuning:
+    """A grid search on validation data, for each entry in each setting, before the card's seeds run."""
+
+    grid: Annotated[Grid, MinLen(1)]
+    """The values to try, by dotted key. No entry gets more trials than this grid has."""
+    entries: Mapping[str, Grid] = field(default_factory=dict)
+    """An entry's own values, by its label. They are combined with the first key of `grid`, and with as many of its
+    other keys as the budget allows."""
+    seeds: Annotated[int, Ge(1)] = 1
+    """The number of seeds for each combination. They differ from the card's seeds."""
+    metric: NonEmptyText | None = None
+    """The metric that chooses. The default is the accuracy, or else the loss."""
+    trials: Mapping[str, Any] = field(default_factory=dict)
+    """Settings of the trials alone, by dotted key: {validation: 0.1}."""
+
+    def find_problems(self) -> Iterator[tuple[str, str]]:
+        """Check that the metric can rank the trials."""
+        if self.metric is not None and (message := explain_unrankable_metric(self.metric)) is not None:
+            yield "metric", message
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,12 +140,26 @@ class Card:
     """The expected running time of the experiment on two CPU cores."""
     quick: Annotated[Mapping[str, Any], MinLen(1)]
     """The settings that `--quick` overrides to shorten the experiment, by dotted key: {rounds: 100, card.seeds: 3}."""
+    tune: CardTuning | None = field(default=None, metadata=ADDED_LATER)
+    """The settings that are chosen on validation data."""
+    columns: tuple[NonEmptyText, ...] = field(default=(), metadata=ADDED_LATER)
+    """The columns of the main table: first the metric that ranks the entries, then metrics, rounds_to_target,
+    bytes_sent or bytes_stored. The default is what the first claim measures."""
+    oracles: tuple[NonEmptyText, ...] = field(default=(), metadata=ADDED_LATER)
+    """The entries that are told what the others must estimate. They are marked, and cannot win."""
+
+    @property
+    def shown_columns(self) -> tuple[str, ...]:
+        """`columns`, or their default."""
+        first = self.claims[0].metric
+        return self.columns or ((self.target.metric, first) if self.target and first == ROUNDS_TO_TARGET else (first,))
 
     @property
     def metrics(self) -> tuple[str, ...]:
         """The names of the metrics that the paper's claims and published results refer to."""
         named = [*(result.metric for result in self.claims), *(result.metric for result in self.published)]
-        return tuple(dict.fromkeys(name for name in named if name != ROUNDS_TO_TARGET))
+        derived = ROUNDS_TO_TARGET, BYTES_SENT, BYTES_STORED
+        return tuple(dict.fromkeys(name for name in (*named, *self.columns) if name not in derived))
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for invalid metrics in the description of a paper's experiment.
@@ -123,6 +169,13 @@ class Card:
         for index, claim in enumerate(self.claims):
             if claim.metric == ROUNDS_TO_TARGET and self.target is None:
                 yield f"claims.{index}.metric", MISSING_TARGET_MESSAGE
+        for index, column in enumerate(self.columns):
+            if column == ROUNDS_TO_TARGET and self.target is None:
+                yield f"columns.{index}", MISSING_TARGET_MESSAGE
+            elif index == 0 and (problem := explain_unrankable_metric(column)) is not None:
+                yield "columns.0", problem
+            elif column not in (BYTES_SENT, BYTES_STORED):
+                yield from ((f"columns.{index}", text) for _, text in check_claimed_metric_and_round(column, None))
         for index, result in enumerate(self.published):
             if result.metric == ROUNDS_TO_TARGET and self.target is None:
                 yield f"published.{index}.metric", MISSING_TARGET_MESSAGE

@@ -332,7 +332,8 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
             report.add_problem(find_yaml_node_or_ancestor(tree, path).location, path, message)
     for path, message in _find_sweep_problems(valid.get("sweep") or {}, search):
         report.add_problem(find_yaml_node_or_ancestor(full_tree, path).location, path, message)
-    axes = _parse_across(full_tree, valid, report)
+    across = find_yaml_node_at_path(full_tree, ("across",))
+    axes = parse_axes(across, known, report) if isinstance(across, MappingNode) else {}
     built_variants: list[Variant] = []
     # Otherwise, every variant would repeat the scenario's problems.
     if all(problem.key.startswith("compare.") for problem in report.problems):
@@ -360,16 +361,6 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
         settings=_build_settings(raw, full_tree, axes) if axes and not is_loading_saved_scenario() else (),
     )
     return _fill_node_and_host_counts(Scenario(**valid, origin=origin))
-
-
-def _parse_across(tree: MappingNode, valid: Mapping[str, Any], report: ValidationContext) -> dict[str, list[Choice]]:
-    """Return the axes of `across:`, which a card must not have."""
-    section, known = find_yaml_node_at_path(tree, ("across",)), get_config_keys(Scenario)
-    axes = parse_axes(section, known, report) if isinstance(section, MappingNode) else {}
-    if axes and valid.get("card") is not None:
-        text = "the claims of a card refer to one setting; remove `across` or `card`"
-        report.add_problem(tree.entries["across"].key_location, ("across",), text)
-    return axes
 
 
 def _apply_choices(raw: RawScenario, choices: Sequence[Choice]) -> RawScenario:

@@ -54,6 +54,8 @@ class Claim:
     at: RoundSelector = field(default=None, metadata=ADDED_LATER)
     """The round at which the metric is compared, or `best` for each run's best evaluation. The default is the end of
     the run."""
+    setting: str | None = field(default=None, metadata=ADDED_LATER)
+    """The name of a setting under `across:`, with the values of several axes joined by ", ". The default is all."""
 
     @property
     def comparison_kind(self) -> ComparisonKind:

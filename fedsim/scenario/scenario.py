@@ -89,6 +89,11 @@ class Setting:
         """The values as one line, such as `dataset=Digits, data.partition.alpha=0.1`."""
         return ", ".join(f"{axis}={value}" for axis, value in self.values.items())
 
+    @property
+    def name(self) -> str:
+        """The values without their axes, such as `Digits, 0.1`."""
+        return ", ".join(self.values.values())
+
 
 @dataclass(frozen=True, kw_only=True)
 class ScenarioOrigin:

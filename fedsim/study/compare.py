@@ -33,7 +33,6 @@ from fedsim.study.run_execution import (
     JobsByIndex,
     PlannedRun,
     SequentialScenarioRunner,
-    estimate_max_worker_processes,
     hash_scenario_sections,
     lock_study_folder,
 )
@@ -68,11 +67,18 @@ class _SettingPlan:
 
     def plan_runs(self, seeds: Sequence[int]) -> list[tuple[str, PlannedRun]]:
         """Return each entry's label and run for each seed, ordered by seed."""
-        return [
-            (label, PlannedRun(f"{label}-seed{seed}", replace(scenario, seed=seed), self.input_hashes[label]))
+        runs = (
+            PlannedRun(
+                f"{label}-seed{seed}",
+                replace(scenario, seed=seed),
+                self.input_hashes[label],
+                entry=label,
+                setting=self.setting.name,
+            )
             for seed in seeds
             for label, scenario in self.scenarios.items()
-        ]
+        )
+        return [(run.entry, run) for run in runs]
 
     def announce(self, callback: RunCallback | None) -> RunCallback:
         """Wrap a callback, so that the labels it gets name the setting."""
@@ -132,73 +138,111 @@ def compare(
         log.warning(
             "sweep: is ignored by `fedsim compare`; run it with `fedsim sweep`, or list settings under `across:`"
         )
-    seed_list = resolve_seeds(seeds, scenario.seed)
-    settings = (origin.settings if origin is not None else ()) or (Setting(values={}, scenario=scenario),)
-    parts = [_plan_setting(setting, seed_list, target, tune) for setting in settings]
-    baseline_label = _find_baseline_strategy(baseline, parts[0])
-    grid_runs = [run for part in parts if part.grid is not None for _, run in part.grid.planned_runs]
-    all_runs = [*(run for part in parts for _, run in part.plan_runs(seed_list)), *grid_runs]
-    folder_lock = lock_study_folder(out, f"compare-{slugify(scenario.name)}", all_runs, initial_runs=grid_runs or None)
+    study = plan_comparison(scenario, resolve_seeds(seeds, scenario.seed), baseline, target, tune)
+    runs = study.list_runs()
+    trials = [run for run in runs if run.trial is not None]
     signals = signals or get_stop_signals()
-    max_hosts = estimate_max_worker_processes([run.scenario for run in all_runs])
-    with folder_lock as folder, SequentialScenarioRunner(signals, max_hosts) as validator:
+    with lock_study_folder(out, f"compare-{slugify(scenario.name)}", runs, initial_runs=trials or None) as folder:
         runner = StudyRunner(
             folder, parallel, lanes, overwrite, signals, on_progress, copies=True, preload=REPORT_LIBRARIES
         )
-        for part in parts:
-            if part.grid is not None:
-                part.tuning, best = run_grid_search(part.grid, runner, last, part.announce(on_result))
-                part.scenarios |= best
-        plan = [(part, label, run) for part in parts for label, run in part.plan_runs(seed_list)]
-        runs = [run for _, _, run in plan]
-        styles: dict[str, int] = {}
-        results: dict[int, ComparedRun] = {}
-        next_to_report = 0
+        return write_results(scenario, folder, run_comparison(study, runner, last, extra_metrics, on_result))
 
-        def record(index: int, outcome: RunResult) -> None:
-            nonlocal next_to_report
-            _, label, run = plan[index]
-            results[index] = ComparedRun(label, run.scenario.seed, outcome)
-            while next_to_report in results:  # Report the results in the planned order.
-                plan[next_to_report][0].announce(on_result)(results[next_to_report])
-                next_to_report += 1
 
-        def start(finished: dict[int, RunResult], jobs: JobsByIndex) -> None:
-            first_seed = [run for run in runs if run.scenario.seed == seed_list[0]]
-            if jobs and not validate_runs_in_worker(first_seed, jobs, parallel, runner.signals, REPORT_LIBRARIES):
+@dataclass(frozen=True)
+class ComparisonPlan:
+    """A comparison that has been checked, with a part for each setting."""
+
+    scenario: Scenario
+    seeds: tuple[int, ...]
+    parts: list[_SettingPlan]
+    baseline: str
+    target: TargetMetricValue | None
+
+    def list_runs(self) -> list[PlannedRun]:
+        """Return the compared runs, which tuning may still change, and then the trials."""
+        compared = [run for part in self.parts for _, run in part.plan_runs(self.seeds)]
+        return compared + [run for part in self.parts if part.grid is not None for _, run in part.grid.planned_runs]
+
+
+def list_settings(scenario: Scenario) -> tuple[Setting, ...]:
+    """Return the settings under `across:`, or else one without a name."""
+    origin = scenario.origin
+    return (origin.settings if origin is not None else ()) or (Setting(values={}, scenario=scenario),)
+
+
+def plan_comparison(
+    scenario: Scenario,
+    seeds: tuple[int, ...],
+    baseline: str | None,
+    target: TargetMetricValue | None,
+    tune: HyperparameterTuningOptions | None,
+) -> ComparisonPlan:
+    """Build and check the scenario of each entry in each setting."""
+    parts = [_plan_setting(setting, seeds, target, tune) for setting in list_settings(scenario)]
+    return ComparisonPlan(scenario, seeds, parts, _find_baseline_strategy(baseline, parts[0]), target)
+
+
+def run_comparison(
+    study: ComparisonPlan, runner: StudyRunner, last: int, extra_metrics: Sequence[str], on_result: RunCallback | None
+) -> dict[str, Comparison]:
+    """Tune and run the entries, and return the comparison in each setting by its label."""
+    scenario, parts, folder = study.scenario, study.parts, runner.folder
+    for part in parts:
+        if part.grid is not None:
+            part.tuning, best = run_grid_search(part.grid, runner, last, part.announce(on_result))
+            part.scenarios |= best
+    plan = [(part, label, run) for part in parts for label, run in part.plan_runs(study.seeds)]
+    runs = [run for _, _, run in plan]
+    styles: dict[str, int] = {}
+    results: dict[int, ComparedRun] = {}
+    next_to_report = 0
+
+    def record(index: int, outcome: RunResult) -> None:
+        nonlocal next_to_report
+        _, label, run = plan[index]
+        results[index] = ComparedRun(label, run.scenario.seed, outcome)
+        while next_to_report in results:  # Report the results in the planned order.
+            plan[next_to_report][0].announce(on_result)(results[next_to_report])
+            next_to_report += 1
+
+    def start(finished: dict[int, RunResult], jobs: JobsByIndex) -> None:
+        first_seed = [run for run in runs if run.scenario.seed == study.seeds[0]]
+        if jobs and not validate_runs_in_worker(first_seed, jobs, runner.parallel, runner.signals, REPORT_LIBRARIES):
+            with SequentialScenarioRunner(runner.signals) as validator:
                 for part in parts:
-                    _validate_scenarios_with_data(validator, seed_list[0], part.scenarios, part.input_hashes)
-            folders = [(finished.get(index) or jobs[index]).folder for index in range(len(plan))]
-            styles.update(_record_plan(folder, dict(zip(folders, plan, strict=True)), baseline_label))
-            for index, result in finished.items():
-                record(index, result)
+                    _validate_scenarios_with_data(validator, study.seeds[0], part.scenarios, part.input_hashes)
+        folders = [(finished.get(index) or jobs[index]).folder for index in range(len(plan))]
+        styles.update(_record_plan(folder, dict(zip(folders, plan, strict=True)), study.baseline))
+        for index, result in finished.items():
+            record(index, result)
 
-        runner.run(runs, start, record)
-        outcomes = ((run.scenario, results[index].outcome) for index, run in enumerate(runs))
-        note_equal_client_weights(scenario, outcomes, on_progress)
-        comparisons = {}
-        for part in parts:
-            entries = tuple(results[index] for index in range(len(plan)) if plan[index][0] is part)
-            name, home = scenario.name, folder
-            if part.setting.values:
-                name = f"{name}: {part.setting.label}"
-                home = folder / SETTINGS_FOLDER / _name_setting_folder(part.setting)
-            comparisons[part.setting.label] = Comparison(
-                name,
-                home,
-                {label: run.strategy for label, run in part.scenarios.items()},
-                baseline_label,
-                seed_list,
-                entries,
-                target,
-                last,
-                _check_equal_conditions(part, entries, baseline_label),
-                tuple(extra_metrics),
-                part.tuning,
-                part.names,
-                styles,
-            )
-        return _write_results(scenario, folder, comparisons)
+    runner.run(runs, start, record)
+    outcomes = ((run.scenario, results[index].outcome) for index, run in enumerate(runs))
+    note_equal_client_weights(scenario, outcomes, runner.on_progress)
+    comparisons = {}
+    for part in parts:
+        entries = tuple(results[index] for index in range(len(plan)) if plan[index][0] is part)
+        name, home = scenario.name, folder
+        if part.setting.values:
+            name = f"{name}: {part.setting.label}"
+            home = folder / SETTINGS_FOLDER / _name_setting_folder(part.setting)
+        comparisons[part.setting.label] = Comparison(
+            name,
+            home,
+            {label: run.strategy for label, run in part.scenarios.items()},
+            study.baseline,
+            study.seeds,
+            entries,
+            study.target,
+            last,
+            _check_equal_conditions(part, entries, study.baseline),
+            tuple(extra_metrics),
+            part.tuning,
+            part.names,
+            styles,
+        )
+    return comparisons
 
 
 def _plan_setting(
@@ -206,7 +250,7 @@ def _plan_setting(
 ) -> _SettingPlan:
     """Build and check the scenario of each entry in one setting."""
     scenario = setting.scenario
-    tuned_keys = [] if tune is None else [*tune.axes, *map(replace_key_aliases, tune.axes)]
+    tuned_keys = [] if tune is None else [*tune.all_axes, *map(replace_key_aliases, tune.all_axes)]
     if varied := [key for key in tuned_keys if key in setting.values]:
         raise ScenarioError(f"--tune: {varied[0]} is also an axis of `across`; remove it from one of them")
     entries = get_compared_methods_by_label(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
@@ -218,6 +262,7 @@ def _plan_setting(
     grid = None
     if tune is not None:
         grid = build_tuning_grid(tune, scenarios, find_explicitly_set_keys(scenario, entries), seeds)
+        grid = replace(grid, setting=setting.name)
         # The validation split is only for tuning. The compared runs train on all data.
         scenarios = {label: replace(run, validation=None) for label, run in scenarios.items()}
     input_hashes = {label: hash_input_files(run) for label, run in scenarios.items()}
@@ -257,9 +302,10 @@ def _check_equal_conditions(part: _SettingPlan, entries: Sequence[ComparedRun], 
     return _describe_setting_differences(part.scenarios, part.input_hashes, entries, reference)
 
 
-def _write_results(
+def write_results(
     scenario: Scenario, folder: Path, comparisons: Mapping[str, Comparison]
 ) -> Comparison | ComparisonGrid:
+    """Write the tables and figures of each setting, and those of all settings together."""
     for comparison in comparisons.values():
         comparison.folder.mkdir(parents=True, exist_ok=True)
         write_comparison_files(comparison)

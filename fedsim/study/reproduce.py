@@ -6,22 +6,22 @@ import json
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import fields, is_dataclass, replace
-from hashlib import sha256
+from dataclasses import replace
 from importlib.resources import files
+from math import prod
 from pathlib import Path
 from time import monotonic
 from typing import Any
 
-import numpy as np
-
 from fedsim.analysis.cards.files import read_card_json, write_paper_reproduction_files
 from fedsim.analysis.cards.result import PaperReproductionResult
 from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue
+from fedsim.analysis.comparison_files import REPORT_LIBRARIES
 from fedsim.core import Problem, ScenarioError
+from fedsim.core.config.input_files import resolve_path
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.scenario import Scenario, Variant, apply_quick_overrides, load, override
-from fedsim.scenario.card import Card, PublishedResult
+from fedsim.scenario.card import Card, CardTuning, PublishedResult
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.paper_claim import Claim
 from fedsim.scenario.raw_scenario import Overrides, read_scenario
@@ -33,11 +33,21 @@ from fedsim.scenario.yaml_tree import (
     find_yaml_node_or_ancestor,
     yaml_node_to_python_value,
 )
-from fedsim.study.compare import compare
+from fedsim.study.cards.added_methods import add_methods, check_method_runs, fit_grid_to_budget
+from fedsim.study.cards.journal import CardJournal, Part
+from fedsim.study.cards.provenance import DataHashes
+from fedsim.study.cards.provenance import compute_dataset_sha256 as compute_dataset_sha256
+from fedsim.study.compare import ComparisonPlan, list_settings, plan_comparison, run_comparison, write_results
+from fedsim.study.run_execution import open_study_folder
+from fedsim.study.runner import StudyRunner
+from fedsim.study.search.tuning import HyperparameterTuningOptions
 from fedsim.study.seeds import resolve_seeds
 from fedsim.study.strategy_lists import get_compared_methods_by_label
 from fedsim.system.process_resources import count_usable_cores
-from fedsim.system.signals import StopSignals
+from fedsim.system.signals import StopSignals, get_stop_signals
+
+LOCAL_CIFAR = "data/cifar-10-batches-bin"
+"""The built-in cards use a copy of CIFAR-10 at this place in the working folder, if there is one."""
 
 
 def list_builtin_cards() -> dict[str, Path]:
@@ -76,19 +86,24 @@ def load_paper_reproduction_card(name_or_path: str, overrides: Overrides = (), *
         if card is None or card.files is None:
             raise
         hint = f"; this card needs data files that you provide: {' '.join(card.files.split())}"
-        problems = [replace(p, message=p.message + hint * p.key.startswith("data")) for p in error.problems]
+        problems = [
+            replace(p, message=p.message + hint * p.key.startswith(("data", "participation.file")))
+            for p in error.problems
+        ]
         raise ScenarioError(problems or str(error)) from error
 
 
 def _load_validated_card(path: Path, overrides: Overrides, quick: bool) -> Scenario:
     is_builtin = path.parent in {builtin.parent for builtin in list_builtin_cards().values()}
     folder_override: list[str] = [f"folder={json.dumps(os.getcwd())}"] if is_builtin else []
+    if is_builtin and os.path.isdir(LOCAL_CIFAR) and read_card_section(path)[1] == "cifar10":
+        folder_override.append(f"data.path={LOCAL_CIFAR}")
     full = load(path, [*folder_override, *overrides])
     if full.card is None:
         text = "is missing; a card needs this section, with title, source, claims, hours and quick"
         raise ScenarioError([Problem(str(path), 1, 1, "card", text)])
     short = override(apply_quick_overrides(full), overrides) if overrides else apply_quick_overrides(full)
-    is_shortened = any(_format_scenario_override(option).partition("=")[0].strip() == "rounds" for option in overrides)
+    is_shortened = "rounds" in _list_keys(overrides)
     problems = dict.fromkeys(
         [*_find_invalid_claim_references(full, is_shortened), *_find_invalid_claim_references(short, is_shortened=True)]
     )
@@ -132,7 +147,13 @@ def _find_invalid_claim_references(scenario: Scenario, is_shortened: bool) -> It
     for k, claim in enumerate(card.claims):
         references += [(f"card.claims.{k}", key, getattr(claim, key), claim) for key in ("of", claim.comparison_kind)]
     references += [(f"card.published.{k}", "of", number.of, number) for k, number in enumerate(card.published)]
+    references += [("card.oracles", str(k), label, None) for k, label in enumerate(card.oracles)]
+    references += [("card.tune.entries", label, label, None) for label in (card.tune.entries if card.tune else ())]
+    settings = [setting.name for setting in list_settings(scenario)]
     for section, key, label, claimed in references:
+        if claimed is not None and claimed.setting not in (None, *settings):
+            hint = did_you_mean(claimed.setting, settings)
+            yield locate(f"{section}.setting", f"{claimed.setting!r} is not a setting under `across`{hint}")
         if not isinstance(label, str):
             continue
         if label not in entries:
@@ -178,6 +199,10 @@ def reproduce(
     signals: StopSignals | None = None,
     on_result: Callable[[ComparedRun], None] | None = None,
     on_progress: Callable[[str], None] | None = None,
+    add: Sequence[str] = (),
+    tune: Sequence[str] = (),
+    only: Sequence[str] = (),
+    record: str | Path | None = None,
 ) -> PaperReproductionResult:
     """Run a paper's experiment from its card file, test the paper's claims, and write the verdicts, plots and report.
 
@@ -191,51 +216,129 @@ def reproduce(
     seeds : a number or list of seeds to use instead of the card's.
     out : the output folder. The default is `runs/cards/NAME`.
     overwrite, parallel, signals, on_result, on_progress : the execution options, as in `compare`.
+    add, tune : methods to add, and the grid of their own options as `KEY=VALUE,...`. The card's entries are then quoted
+        from `results/NAME.jsonl` beside the card, where the protocol and the data are the same.
+    only : the entries, settings and seeds (`seed=2`) to train. The others count if they have finished before.
+    record : a file to which each finished run is added. The runs in it are not trained again.
 
     Raises
     ------
     ScenarioError : the card is invalid, or its data is missing.
     Stopped : the study was interrupted.
     """
-    scenario = load_paper_reproduction_card(name_or_path, overrides, quick=quick)
-    card, name = _get_scenario_card(scenario), find_paper_reproduction_card(name_or_path).stem
-    folder = Path(out) if out is not None else Path("runs") / "cards" / (f"{name}-quick" if quick else name)
-    seed_list = resolve_seeds(card.seeds if seeds is None else seeds, scenario.seed)
-    earlier_hours, began = _read_previous_running_hours(folder), monotonic()
-    comparison = compare(
+    report = on_progress or (lambda _: None)
+    signals = signals or get_stop_signals()
+    path = find_paper_reproduction_card(name_or_path)
+    plain = load_paper_reproduction_card(name_or_path, overrides, quick=quick)
+    card = _get_scenario_card(plain)
+    scenario = add_methods(plain, add, report)
+    added = [*get_compared_methods_by_label(scenario)][len(get_compared_methods_by_label(plain)) :]
+    study = plan_comparison(
         scenario,
-        seeds=seed_list,
-        out=folder,
-        baseline=card.baseline,
-        target=None if card.target is None else TargetMetricValue(card.target.metric, card.target.value),
-        last=card.last,
-        extra_metrics=card.metrics,
-        overwrite=overwrite,
-        parallel=parallel,
-        signals=signals,
-        on_result=on_result,
-        on_progress=on_progress,
+        resolve_seeds(card.seeds if seeds is None else seeds, scenario.seed),
+        card.baseline,
+        None if card.target is None else TargetMetricValue(card.target.metric, card.target.value),
+        _plan_tuning(card, added, tune, _list_keys(overrides)),
     )
-    assert isinstance(comparison, Comparison), "a card has no `across:`"
-    training_s = monotonic() - began if any(not entry.outcome.was_reused for entry in comparison.entries) else 0.0
-    # Include the time of earlier calls if their runs were reused.
-    reused_hours = earlier_hours if any(entry.outcome.was_reused for entry in comparison.entries) else 0.0
-    changed = [
-        *map(_format_scenario_override, overrides),
-        *([] if seeds is None else [f"seeds {', '.join(map(str, seed_list))}"]),
-    ]
-    result = PaperReproductionResult(
-        name=name,
-        card=card,
-        comparison=comparison,
-        quick=quick,
-        overrides=tuple(changed),
-        data_hashes=hash_data_by_seed(scenario, comparison),
-        hours=reused_hours + training_s / 3600,
-        cores=min(parallel or 10**6, count_usable_cores()),
+    runs = study.list_runs()
+    folder = Path("runs", "cards", f"{path.stem}-quick" if quick else path.stem) if out is None else resolve_path(out)
+    journal = CardJournal(
+        card, Part.parse(only, runs), folder, None if record is None else resolve_path(record), report
     )
-    write_paper_reproduction_files(result)
+    journal.data_hashes.compute(scenario, study.seeds[0])  # Missing data are reported first.
+    if added and not overwrite:
+        baselines = [run for run in runs if run.entry not in added]
+        journal.quote_baselines(path.parent / "results" / f"{path.stem}.jsonl", baselines)
+    cores = min(parallel or 10**6, count_usable_cores())
+    journal.announce(runs, _estimate_round_s(path, plain, quick), cores, overwrite=overwrite)
+    for run in {run.entry: run for run in runs if run.entry in added}.values():
+        check_method_runs(run, signals)
+    earlier_hours, began = _read_previous_running_hours(folder), monotonic()
+    with open_study_folder(folder, path.stem):
+        # A copy from another study has no known commit.
+        copies = not added and record is None
+        runner = StudyRunner(
+            folder, parallel, True, overwrite, signals, on_progress, copies, preload=REPORT_LIBRARIES, journal=journal
+        )
+        with journal.progress.reporting():
+            comparisons = run_comparison(study, runner, card.last, card.metrics, on_result)
+        outcomes = [entry.outcome for comparison in comparisons.values() for entry in comparison.entries]
+        # The files of `fedsim compare` need the folder of every run.
+        if all(outcome.curves is None for outcome in outcomes):
+            write_results(scenario, folder, comparisons)
+        hours = 0.0 if all(outcome.was_reused for outcome in outcomes) else (monotonic() - began) / 3600
+        changed = [*map(_format_scenario_override, overrides)]
+        changed += [] if seeds is None else [f"seeds {', '.join(map(str, study.seeds))}"]
+        result = PaperReproductionResult(
+            name=path.stem,
+            card=card,
+            comparison=next(iter(comparisons.values())),
+            quick=quick,
+            overrides=tuple(changed),
+            data_hashes=_hash_data_by_setting(study, comparisons, journal.data_hashes),
+            hours=hours + earlier_hours * any(outcome.was_reused for outcome in outcomes),
+            cores=cores,
+            settings={part.setting.name: comparisons[part.setting.label] for part in study.parts},
+            records=tuple(sorted(journal.used.values(), key=lambda run: (run.setting, run.entry, run.seed, run.key))),
+            added=tuple(added),
+        )
+        write_paper_reproduction_files(result)
     return result
+
+
+def _plan_tuning(
+    card: Card, added: Sequence[str], tune: Sequence[str], fixed: set[str]
+) -> HyperparameterTuningOptions | None:
+    """Return the grid of each entry. A key that `--set` has `fixed` keeps its value."""
+    own = HyperparameterTuningOptions.from_options(tune)
+    if own is not None and not added:
+        raise ScenarioError("--tune: gives the grid of an added method; pass --add too, or set card.tune")
+
+    def free(values: Mapping[str, Any]) -> dict[str, Any]:
+        return {key: value for key, value in values.items() if key not in fixed}
+
+    tuning = card.tune or CardTuning(grid={})
+    grids = {
+        label: free(fit_grid_to_budget(grid, tuning.grid, f"card.tune.entries.{label}"))
+        for label, grid in tuning.entries.items()
+    }
+    if own is not None:
+        grids |= {label: dict(fit_grid_to_budget(own.axes, free(tuning.grid))) for label in added}
+    options = HyperparameterTuningOptions(free(tuning.grid), tuning.seeds, tuning.metric, grids, free(tuning.trials))
+    return options if options.all_axes else None
+
+
+def _estimate_round_s(path: Path, changed: Scenario, quick: bool) -> float:
+    """Return the seconds of an average round on one core, from the hours that the unchanged card states."""
+    scenario = changed
+    with suppress(ScenarioError):
+        # The card may load only with the user's path.
+        location = [("data.path", changed.data.path)] if getattr(changed.data, "path", None) else []
+        scenario = _load_validated_card(path, location, quick)
+    card, rounds = _get_scenario_card(scenario), 0
+    for setting in list_settings(scenario):
+        for entry in get_compared_methods_by_label(setting.scenario).values():
+            length = (entry if isinstance(entry, Variant) else setting).scenario.rounds
+            rounds += card.seeds * length
+            if card.tune is not None:
+                trials = prod(map(len, card.tune.grid.values()))
+                rounds += trials * card.tune.seeds * card.tune.trials.get("rounds", length)
+    return 2 * 3600 * (card.hours.quick if quick else card.hours.full) / rounds
+
+
+def _hash_data_by_setting(
+    study: ComparisonPlan, comparisons: Mapping[str, Comparison], known: DataHashes
+) -> dict[str, str]:
+    hashes = {}
+    for setting in (part.setting for part in study.parts):
+        prefix = "" if setting.scenario.data == study.scenario.data else f"{setting.name} "
+        by_seed = hash_data_by_seed(setting.scenario, comparisons[setting.label], known)
+        hashes |= {prefix + key: value for key, value in by_seed.items()}
+    return hashes
+
+
+def _list_keys(overrides: Overrides) -> set[str]:
+    return {_format_scenario_override(option).partition("=")[0].strip() for option in overrides}
 
 
 def _format_scenario_override(option: str | tuple[str, Any]) -> str:
@@ -249,7 +352,7 @@ def _read_previous_running_hours(folder: Path) -> float:
     return 0.0
 
 
-def hash_data_by_seed(scenario: Scenario, comparison: Comparison) -> dict[str, str]:
+def hash_data_by_seed(scenario: Scenario, comparison: Comparison, known: DataHashes | None = None) -> dict[str, str]:
     """Return the SHA-256 hash of an experiment's dataset for each seed.
 
     The keys of the result are the seeds. A compared method that uses a different dataset gets its own hashes. Their
@@ -260,38 +363,10 @@ def hash_data_by_seed(scenario: Scenario, comparison: Comparison) -> dict[str, s
         for label, entry in get_compared_methods_by_label(scenario).items()
         if isinstance(entry, Variant) and entry.scenario.data != scenario.data
     }
+    known = known or DataHashes()
     hashes = {}
     for seed in comparison.seeds:
-        hashes[str(seed)] = compute_dataset_sha256(scenario.data.load(seed, scenario.folder))
+        hashes[str(seed)] = known.compute(scenario, seed)
         for label, variant in with_own_data.items():
-            hashes[f"{label} {seed}"] = compute_dataset_sha256(variant.data.load(seed, variant.folder))
+            hashes[f"{label} {seed}"] = known.compute(variant, seed)
     return hashes
-
-
-def compute_dataset_sha256(data: Any) -> str:
-    """Return the SHA-256 of all named arrays in a dataset: features, targets and the partition.
-
-    >>> first, equal, longer = (compute_dataset_sha256([np.zeros(size)]) for size in (2, 2, 3))
-    >>> first == equal != longer
-    True
-    """
-    digest = sha256()
-
-    def walk(name: str, value: Any) -> None:
-        if isinstance(value, np.ndarray):
-            digest.update(f"{name} {value.dtype.str} {value.shape} ".encode())
-            digest.update(np.ascontiguousarray(value).tobytes())
-        elif is_dataclass(value) and not isinstance(value, type):
-            for field in fields(value):
-                walk(f"{name}.{field.name}", getattr(value, field.name))
-        elif isinstance(value, Mapping):
-            for key in sorted(value, key=str):
-                walk(f"{name}.{key}", value[key])
-        elif isinstance(value, list | tuple):
-            for index, item in enumerate(value):
-                walk(f"{name}.{index}", item)
-        elif isinstance(value, str | int | float | None):
-            digest.update(f"{name} {value!r} ".encode())
-
-    walk("", data)
-    return digest.hexdigest()

@@ -74,7 +74,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 DATABASE_FILE = "fedsim.db"
-STUDY_OUTPUTS = ("comparison.json", "sweep.csv", "phase.csv", DATABASE_FILE, "tuning")
+STUDY_OUTPUTS = ("comparison.json", "sweep.csv", "phase.csv", DATABASE_FILE, "tuning", "card.json", "runs.jsonl")
 """The files and folders that a study writes next to its run folders."""
 STUDY_METADATA_FILE = ".study.json"
 STUDY_FORMAT = VersionedFormat("study")
@@ -96,6 +96,12 @@ class PlannedRun:
     scenario: Scenario
     inputs: tuple[HashedInputFile, ...]
     cluster_address: str | None = field(init=False, default=None)
+    entry: str = ""
+    """In a comparison, the label of the run's entry."""
+    setting: str = ""
+    """The name of its setting under `across:`."""
+    trial: Mapping[str, Any] | None = None
+    """The values that it tries, if it is a run of tuning."""
 
     # A run trains directly in the study's worker process in three cases. (1) It has `engine.kind: auto`. (2) It uses a
     # GPU of this machine, and sets neither the hosts nor their share of a GPU. The worker then starts CUDA and uploads

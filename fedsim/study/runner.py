@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Protocol
 
 from fedsim.analysis.run_result import RunResult
 from fedsim.study.copied_runs import copy_finished_runs
 from fedsim.study.run_execution import (
+    ExecutableRun,
     JobsByIndex,
     PlannedRun,
     explain_why_runs_are_repeated,
@@ -16,6 +18,16 @@ from fedsim.study.run_execution import (
 )
 from fedsim.study.workers import run_study_jobs
 from fedsim.system.signals import StopSignals
+
+
+class Journal(Protocol):
+    """Keeps the results of runs apart from their folders."""
+
+    def recall(self, run: PlannedRun, job: ExecutableRun) -> RunResult | None:
+        """Return a result to use instead of executing a job, or None."""
+
+    def note(self, run: PlannedRun, result: RunResult) -> None:
+        """Take note of a run that has ended in its folder, now or earlier."""
 
 
 @dataclass(frozen=True)
@@ -34,6 +46,7 @@ class StudyRunner:
     copies: bool = False
     allow_in_process: bool = True
     preload: Sequence[str] = ()
+    journal: Journal | None = None
 
     def run(
         self,
@@ -49,10 +62,19 @@ class StudyRunner:
         results, jobs = split_finished_and_pending_runs(self.folder, plan, overwrite=self.overwrite)
         if self.copies:
             results |= copy_finished_runs(plan, jobs)
+        if self.journal is not None:
+            for index, run in enumerate(plan):
+                if index in results:
+                    self.journal.note(run, results[index])
+                elif (recalled := self.journal.recall(run, jobs[index])) is not None:
+                    results[index] = recalled
+                    del jobs[index]
         on_start(dict(results), jobs)
 
         def record(index: int, outcome: RunResult) -> None:
             results[index] = replace(outcome, rerun_reason=reasons[index])
+            if self.journal is not None:
+                self.journal.note(plan[index], outcome)
             on_result(index, results[index])
 
         run_study_jobs(

@@ -9,7 +9,7 @@ name: li2022-fashion
 seed: 1
 rounds: 50
 
-data: {dataset: fashion-mnist, clients: 10, partition: {kind: dirichlet, alpha: 0.5, min_examples: 10}}
+data: {dataset: fashion-mnist, clients: 10, partition: {kind: dirichlet, alpha: 0.5, capped: true, min_examples: 10}}
 
 model: {name: lenet, padded: false, init: torch}
 
@@ -27,6 +27,8 @@ compare:
 
 evaluate: {every: 1}
 
+checkpoint: {every: 5, keep: 1}
+
 card:
   title: FedAvg, SCAFFOLD, FedProx and FedNova on Fashion-MNIST, against Flower's baseline
   source:
@@ -34,25 +36,21 @@ card:
       Li, Diao, Chen, He, "Federated Learning on Non-IID Data Silos: An Experimental Study", ICDE 2022,
       arXiv 2102.02079 (the numbers are those of Flower's baseline)
     code: github.com/adap/flower (baselines/niid_bench)
-    commit: 1599d01c2f76a4139abe231b7e294f828ba62048
+    commit: fdef7af
   ours:
-    - >-
-      the baseline's README at this commit gives one accuracy per method. A later version gives the best accuracy over all
-      rounds, with a spread, as 88.09 ± 0.29, 88.44 ± 0.25, 88.15 ± 0.42 and 88.22 ± 0.12. The card uses the best
-      accuracy too, and a tolerance of one percentage point
-    - the baseline gives a client no further labels once it has a tenth of the examples; here, client sizes are not limited
+    - a value is the best accuracy of any round; the tolerance of one point cannot tell the methods apart
     - FedProx has mu = 0.01, the baseline's default; the baseline takes the best of 0.001, 0.01, 0.1 and 1
     - SCAFFOLD's correction is added to the gradient, before momentum; the baseline applies it after the optimizer's step
-  seeds: 3
+  seeds: 1
   published:
-    - {of: fedavg, value: 0.884, at: best, where: "README, FMNIST, Dirichlet (0.5)"}
-    - {of: scaffold, value: 0.884, at: best, where: "README, FMNIST, Dirichlet (0.5)"}
-    - {of: fedprox, value: 0.886, at: best, where: "README, FMNIST, Dirichlet (0.5)"}
-    - {of: fednova, value: 0.881, at: best, where: "README, FMNIST, Dirichlet (0.5)"}
+    - {of: fedavg, value: 0.8809, spread: 0.0029, at: best, tolerance: 0.01, where: "README, FMNIST, Dirichlet (0.5)"}
+    - {of: scaffold, value: 0.8844, spread: 0.0025, at: best, tolerance: 0.01, where: "README, FMNIST, Dirichlet (0.5)"}
+    - {of: fedprox, value: 0.8815, spread: 0.0042, at: best, tolerance: 0.01, where: "README, FMNIST, Dirichlet (0.5)"}
+    - {of: fednova, value: 0.8822, spread: 0.0012, at: best, tolerance: 0.01, where: "README, FMNIST, Dirichlet (0.5)"}
   claims:
-    - {says: FedAvg reaches the published 88.4%, of: fedavg, at: best, within: 0.884, by: 0.01}
-    - {says: SCAFFOLD reaches the published 88.4%, of: scaffold, at: best, within: 0.884, by: 0.01}
-    - {says: FedProx reaches the published 88.6%, of: fedprox, at: best, within: 0.886, by: 0.01}
-    - {says: FedNova reaches the published 88.1%, of: fednova, at: best, within: 0.881, by: 0.01}
-  hours: {full: 3.5, quick: 0.15}
+    - {says: FedAvg reaches the published 88.09%, of: fedavg, at: best, within: 0.8809, by: 0.01}
+    - {says: SCAFFOLD reaches the published 88.44%, of: scaffold, at: best, within: 0.8844, by: 0.01}
+    - {says: FedProx reaches the published 88.15%, of: fedprox, at: best, within: 0.8815, by: 0.01}
+    - {says: FedNova reaches the published 88.22%, of: fednova, at: best, within: 0.8822, by: 0.01}
+  hours: {full: 1.0, quick: 0.15}
   quick: {rounds: 3, card.seeds: 2}

@@ -24,12 +24,14 @@ compare:
 
 evaluate: {every: 20}
 
+checkpoint: {every: 100, keep: 1}
+
 card:
   title: Vanishing variance in gossip learning on MNIST, with 50 nodes
   source:
     paper: >-
       Tian, Al-Ars, Kitsak, Hofstee, "Vanishing Variance Problem in Fully Decentralized Neural-Network Systems",
-      arXiv 2404.04616 (abstract; its figures were not read)
+      arXiv 2404.04616 (abstract; its numbers were not obtained, and are not reproduced)
     code: github.com/twoentartian/DFL_torch (model_average.py, model_variance_correct.py, the optimiser)
     commit: 9ded1adfd8ec09611e8a50bba2dca6d4d038e1b7
   ours:

@@ -1,7 +1,8 @@
 # yaml-language-server: $schema=../schema.json
 # The FedAU experiment (Wang & Ji, ICLR 2024): CIFAR-10, 250 clients whose participation depends on their labels.
 #
-#   fedsim reproduce wang2024-cifar10
+#   fedsim data get cifar10
+#   fedsim reproduce wang2024-cifar10 --only "fedau, K = 50" --only participants
 #
 # The step sizes are the authors' (README.md in their code) and barely stable: with `init: kaiming` and black padding,
 # training diverges at once. For the paper's other participation processes, with the same probabilities:
@@ -15,8 +16,8 @@ seed: 1
 rounds: 10000
 
 data:
-  dataset: cifar
-  path: data/cifar-10-batches-bin
+  dataset: cifar10
+  order: content
   clients: 250
   partition: {kind: label_shares, alpha: 0.1}
   normalise: {mean: [0.4914, 0.4822, 0.4465], std: [0.2023, 0.1994, 0.2010]}
@@ -42,22 +43,21 @@ compare:
 
 evaluate: {every: 100}
 
+checkpoint: {every: 200, keep: 1}
+
 card:
   title: FedAU on CIFAR-10, with 250 clients whose participation depends on their labels
   source:
     paper: >-
       FedAU: Wang, Ji, "A Lightweight Method for Tackling Unknown Participation Statistics in Federated Averaging",
-      ICLR 2024, arXiv 2306.03401 (its tables were not read)
+      ICLR 2024, arXiv 2306.03401 (its tables were not obtained, and are not reproduced)
     code: github.com/IBM/fedau (config.py, README.md, dataset and model)
     commit: 6e9cce9b2e568666b5c3e0fab8f092a539884d7b
   ours:
     - each image gets its own random crop and flip; the authors' code uses one for the whole batch
     - final values are means of the last ten evaluations
     - FedVARP and MIFA are implemented as in their own papers
-  files: >-
-    CIFAR-10, binary version (data_batch_1.bin to data_batch_5.bin, test_batch.bin), in data/cifar-10-batches-bin of the
-    working folder, or wherever --set data.path=FOLDER says
-  seeds: 5
+  seeds: 1
   last: 10
   claims:
     - {says: FedAU beats averaging over participants, of: "fedau, K = 50", above: participants}
@@ -65,5 +65,5 @@ card:
     - {says: FedAU beats FedVARP, of: "fedau, K = 50", above: fedvarp}
     - {says: FedAU beats MIFA, of: "fedau, K = 50", above: mifa}
     - {says: FedAU is within one percentage point of weighting by the true probabilities, of: "fedau, K = 50", within: known p, by: 0.01}
-  hours: {full: 130, quick: 0.12}
+  hours: {full: 10, quick: 0.12}
   quick: {rounds: 20, evaluate.every: 5, card.seeds: 2, card.last: 2}

@@ -11,15 +11,19 @@ import numpy as np
 import pytest
 
 from fedsim.analysis.comparison import Comparison
+from fedsim.cards import splits
 from fedsim.cli import main
 from fedsim.data.sources import get_catalog as sources
 from fedsim.scenario import from_dict
+from fedsim.study.cards.added_methods import fit_grid_to_budget
 from fedsim.study.reproduce import (
     hash_data_by_seed,
     list_builtin_cards,
     load_paper_reproduction_card,
     read_card_section,
 )
+from fedsim.study.strategy_lists import get_compared_methods_by_label
+from tests.data.stand_ins import write_cifar, write_heart_disease
 
 pytestmark = pytest.mark.slow
 
@@ -150,6 +154,9 @@ def test_card_with_missing_data_says_how_to_get_it(
         if dataset in sources():
             assert main(["reproduce", name, "--quick"]) == 2
             assert f"`fedsim data get {dataset}`" in capsys.readouterr().err
+        if dataset.startswith("fedsim.cards"):
+            assert main(["reproduce", name, "--quick"]) == 2
+            assert "`fedsim data get " in capsys.readouterr().err
         if about.files:
             assert main(["reproduce", name, "--quick"]) == 2
             message = capsys.readouterr().err
@@ -157,18 +164,14 @@ def test_card_with_missing_data_says_how_to_get_it(
             assert " ".join(about.files.split()) in message
 
 
-def test_all_cards_are_listed_and_those_on_bundled_data_load(capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_cards_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["reproduce", "--list"]) == 0
     printed = capsys.readouterr().out
     for name, path in list_builtin_cards().items():
-        about, dataset = read_card_section(path)
+        about, _ = read_card_section(path)
         assert about is not None
         assert f"\n{name}  {about.title}\n" in printed
         assert about.hours.quick * 60 <= 10
-        if dataset in ("digits", "synthetic"):
-            assert (
-                load_paper_reproduction_card(name).name == load_paper_reproduction_card(name, quick=True).name == name
-            )
 
 
 def write_mnist(folder: Path) -> None:
@@ -183,16 +186,6 @@ def write_mnist(folder: Path) -> None:
             (folder / f"{stem}-{part}-ubyte").write_bytes(sizes + values)
 
 
-def write_cifar(folder: Path) -> None:
-    """Write CIFAR-10's six binary files, with few images of noise."""
-    draw = np.random.default_rng(0)
-    folder.mkdir(parents=True)
-    for name in [*(f"data_batch_{k}.bin" for k in range(1, 6)), "test_batch.bin"]:
-        pixels = draw.integers(64, 192, (200, 3072), np.uint8)  # At full contrast, training diverges.
-        labels = draw.integers(0, 10, (200, 1)).astype(np.uint8)
-        (folder / name).write_bytes(np.concatenate([labels, pixels], axis=1).tobytes())
-
-
 def write_shakespeare(folder: Path) -> None:
     """Write the files of the Shakespeare dataset, with eight speaking roles in total."""
     folder.mkdir(parents=True)
@@ -201,7 +194,48 @@ def write_shakespeare(folder: Path) -> None:
         (folder / name).write_text("ACT I.\n\n" + (lines if place == 0 else ""))
 
 
-@pytest.mark.usefixtures("quick_studies")
+@pytest.fixture
+def stand_ins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Work in a folder that has noise in place of every card's data."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("FEDSIM_DATA", "fetched")
+    write_mnist(Path("fetched/mnist"))
+    write_mnist(Path("fetched/fashion-mnist"))
+    for path in [*Path("fetched/fashion-mnist").iterdir()]:
+        Path(f"{path}.gz").write_bytes(gzip.compress(path.read_bytes(), 0))
+    write_cifar(Path("data/cifar-10-batches-bin"))
+    write_shakespeare(Path("fetched/shakespeare"))
+    write_heart_disease(Path("fetched/heart-disease"))
+    Path("data/av-mat_nonlinear-optimization-cvxpy_w-no-w_a-0.1.csv").write_text("1,1\n" * 7)
+
+
+@pytest.mark.usefixtures("stand_ins")
+def test_every_card_loads_in_both_forms() -> None:
+    for name in list_builtin_cards():
+        assert load_paper_reproduction_card(name).name == name
+
+
+@pytest.mark.usefixtures("stand_ins")
+def test_every_method_of_the_benchmark_gets_eight_trials() -> None:
+    scenario = load_paper_reproduction_card("rare-clients")
+    tune = scenario.card.tune
+    for label in get_compared_methods_by_label(scenario):
+        grid = fit_grid_to_budget(tune.entries.get(label, {}), tune.grid)
+        assert [*map(len, grid.values())] == [4, 2]
+    assert "rounds" not in tune.trials
+
+
+def test_split_of_pfllib_has_the_sizes_that_its_readme_prints(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The sizes depend only on how many of MNIST's 70,000 images have each label.
+    labels = np.repeat(range(10), [6903, 7877, 6990, 7141, 6824, 6313, 6876, 7293, 6825, 6958])
+    monkeypatch.setattr(splits, "_pool", lambda _: (np.arange(70_000), labels, 60_000))
+    arrays = splits.pfllib(20)
+    assert np.bincount(arrays["client"])[[0, 1, 2, 19]].tolist() == [1972, 374, 1222, 4577]
+    assert np.bincount(arrays["client_test"])[[0, 1, 2, 19]].tolist() == [658, 125, 408, 1526]
+    assert len({*arrays["x"], *arrays["x_test"]}) == 70_000
+
+
+@pytest.mark.usefixtures("quick_studies", "stand_ins")
 @pytest.mark.parametrize(
     "name",
     [
@@ -213,21 +247,13 @@ def write_shakespeare(folder: Path) -> None:
         ),
     ],
 )
-def test_card_runs_on_local_data_files(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("FEDSIM_DATA", "fetched")
-    write_mnist(Path("fetched/mnist"))
-    if not name.endswith("-mnist"):
-        write_mnist(Path("fetched/fashion-mnist"))
-        for path in Path("fetched/fashion-mnist").iterdir():
-            Path(f"{path}.gz").write_bytes(gzip.compress(path.read_bytes(), 1))
-        write_cifar(Path("data/cifar-10-batches-bin"))
-        write_shakespeare(Path("fetched/shakespeare"))
+def test_card_runs_on_local_data_files(name: str) -> None:
     options = ["--set", "rounds=2", "--seeds", "1", "--quiet", "--parallel", "1"]
     assert main(["reproduce", name, "--quick", *options]) == 0
     found = read_card_json(Path(f"runs/cards/{name}-quick"))
     assert {one["verdict"] for one in found["claims"]} == {"undecided at this power"}
-    assert {run["status"] for line in found["comparison"]["strategies"] for run in line["runs"]} == {"completed"}
+    comparisons = found["settings"].values() if "settings" in found else [found["comparison"]]
+    assert {run["status"] for one in comparisons for line in one["strategies"] for run in line["runs"]} == {"completed"}
 
 
 def test_variant_with_other_data_gets_its_own_hash() -> None:

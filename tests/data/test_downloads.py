@@ -102,7 +102,7 @@ def test_all_mirrors_but_that_of_svhn_use_https() -> None:
     }
 
 
-@pytest.mark.parametrize("name", PUBLISHED)
+@pytest.mark.parametrize("name", [name for name in PUBLISHED if name != "heart-disease"])  # The server has images.
 def test_a_dataset_is_downloaded_once_and_loads(
     name: str, server: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

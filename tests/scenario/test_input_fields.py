@@ -74,7 +74,9 @@ NON_INPUT_FIELDS = {
     ("Mlflow", "tracking"),  # an output path
     ("Wandb", "project"),
     ("CheckpointConfig", "path"),  # an output path
-    *(("Card", name) for name in ("title", "ours", "files", "baseline")),  # prose
+    *(("Card", name) for name in ("title", "ours", "files", "baseline", "columns", "oracles")),  # prose
+    *(("CardTuning", name) for name in ("grid", "entries", "metric", "trials")),
+    *((name, "setting") for name in ("Claim", "PublishedResult")),
     *(("PaperSource", name) for name in ("paper", "code", "commit")),
     *(
         ("MetricTarget", "metric"),

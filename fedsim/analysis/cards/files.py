@@ -9,6 +9,7 @@ from typing import Any
 
 from fedsim.analysis import paper_figure
 from fedsim.analysis.cards.result import PaperReproductionResult
+from fedsim.analysis.cards.summary import format_as_latex
 from fedsim.analysis.figures import render_panels_png
 from fedsim.analysis.page.page import HtmlReportSection, page
 from fedsim.core.file_formats import KEY, VersionedFormat
@@ -17,6 +18,7 @@ from fedsim.system.files import atomic_write
 from fedsim.system.terminal import escape_control_characters
 
 JSON_FILE, HTML_FILE, PNG_FILE, SVG_FILE = "card.json", "report.html", "curves.png", "curves.svg"
+TEX_FILE = "card.tex"
 CARD_FORMAT = VersionedFormat("card result")
 
 
@@ -33,16 +35,17 @@ def read_card_json(folder: Path) -> dict[str, Any]:
 
 def write_paper_reproduction_files(result: PaperReproductionResult) -> None:
     """Write the results of reproducing a paper's experiment: card.json, report.html, and the curves as PNG and SVG."""
-    folder, title = result.comparison.folder, result.card.title
+    folder, title = result.folder, result.card.title
     content = json.dumps(
         to_json_types({KEY: CARD_FORMAT.version, **result.as_json()}), indent=1, ensure_ascii=False, allow_nan=False
     )
     atomic_write(folder / JSON_FILE, f"{content}\n".encode())
+    atomic_write(folder / TEX_FILE, format_as_latex(result.summary_tables).encode())
     tables = [result.provenance_table, *result.tables, result.runs_table]
     command = f"<pre>fedsim reproduce {escape(result.name)}{' --quick' if result.quick else ''}</pre>"
     sections = [*map(HtmlReportSection.from_table, tables), HtmlReportSection("How to reproduce", command)]
-    atomic_write(folder / HTML_FILE, page(title, result.comparison.panels, sections).encode())
-    if result.comparison.panels:
+    atomic_write(folder / HTML_FILE, page(title, result.panels, sections).encode())
+    if result.panels:
         title = escape_control_characters(title)
-        atomic_write(folder / PNG_FILE, render_panels_png(title, result.comparison.panels))
-        atomic_write(folder / SVG_FILE, paper_figure.render_vector_figure(title, result.comparison.panels, "svg"))
+        atomic_write(folder / PNG_FILE, render_panels_png(title, result.panels))
+        atomic_write(folder / SVG_FILE, paper_figure.render_vector_figure(title, result.panels, "svg"))

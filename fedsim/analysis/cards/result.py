@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import isfinite
+from pathlib import Path
 from typing import Any
 
 from fedsim.analysis.cards.claims import (
@@ -14,11 +15,20 @@ from fedsim.analysis.cards.claims import (
     check_paper_claim,
     check_rounds_to_target_claim,
 )
+from fedsim.analysis.cards.records import RunRecord
+from fedsim.analysis.cards.summary import (
+    build_chosen_settings_table,
+    build_summary_table,
+    read_rounds_to_target,
+    read_values,
+)
 from fedsim.analysis.comparison import Comparison, build_comparison_tables, list_time_and_update_count_tables
+from fedsim.analysis.figures import ForestPlot, MetricSubplot
 from fedsim.analysis.paired_statistics import compute_t_confidence_interval
+from fedsim.analysis.run_result import NOT_RUN
 from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval
 from fedsim.scenario.card import Card, PublishedResult
-from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, RoundSelector, describe_metric_and_round
+from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, describe_metric_and_round
 
 
 @dataclass(frozen=True)
@@ -29,11 +39,14 @@ class PaperReproductionResult:
     ----------
     name : the card's name.
     card : the card's configuration.
-    comparison : the comparison of the card's methods.
+    comparison : the comparison of the card's methods, in the first setting if there are several.
     quick : whether the reduced `--quick` version was run.
     overrides : the settings that `--set` and `--seeds` overrode.
     data_hashes : SHA-256 of the data, by seed. For a method with its own data, the key is its label and the seed.
     hours, cores : the hours spent on the runs, and the number of cores used.
+    settings : the comparison in each setting, by its name.
+    records : the finished runs and trials.
+    added : the labels of the methods that `--add` added.
     """
 
     name: str
@@ -44,38 +57,63 @@ class PaperReproductionResult:
     data_hashes: Mapping[str, str]
     hours: float
     cores: int
+    settings: Mapping[str, Comparison] = field(default_factory=dict)
+    records: tuple[RunRecord, ...] = ()
+    added: tuple[str, ...] = ()
+
+    @property
+    def comparisons(self) -> dict[str, Comparison]:
+        """The comparisons by the name of their setting, which is empty without `across`."""
+        return dict(self.settings or {"": self.comparison})
+
+    @property
+    def folder(self) -> Path:
+        """The folder of all results."""
+        return self.comparison.folder if "" in self.comparisons else self.comparison.folder.parents[1]
+
+    @cached_property
+    def not_run(self) -> dict[str, list[int]]:
+        """The seeds that have not been run, by entry and setting."""
+        seeds: dict[str, list[int]] = {}
+        for setting, comparison in self.comparisons.items():
+            for run in comparison.entries:
+                if run.outcome.status == NOT_RUN:
+                    seeds.setdefault(_join(run.label, setting), []).append(run.seed)
+        return seeds
 
     @cached_property
     def claim_results(self) -> tuple[PaperClaimResult, ...]:
-        """The result of testing each of the paper's claims against the measurements."""
-        return tuple(map(self._check_claim, self.card.claims))
-
-    def _check_claim(self, claim: Claim) -> PaperClaimResult:
-        other = claim.comparison_baseline
-        if claim.metric == ROUNDS_TO_TARGET:
-            rounds = self.comparison.rounds_to_target[claim.of]
-            if isinstance(other, str):
-                return check_rounds_to_target_claim(claim, rounds, self.comparison.rounds_to_target[other])
-            return check_claim_against_round_count(claim, rounds)
-        other_values = self._get_metric_by_seed(claim.metric, other, claim.at) if isinstance(other, str) else None
-        return check_paper_claim(claim, self._get_metric_by_seed(claim.metric, claim.of, claim.at), other_values)
-
-    def _get_metric_by_seed(self, metric: str, label: str, at: RoundSelector) -> list[float]:
-        if at is not None:
-            return self.comparison.get_metric_values_at_round(metric, label, at)
-        measure = next(
-            (candidate for candidate in self.comparison.measures if metric in (candidate.name, candidate.metric)), None
-        )
-        return (
-            [float("nan")] * len(self.comparison.seeds) if measure is None else self.comparison.values(measure, label)
+        """The result of testing each of the paper's claims against the measurements, in each of its settings."""
+        return tuple(
+            _check_claim(replace(claim, says=f"{claim.says} ({setting})") if setting else claim, comparison)
+            for claim in self.card.claims
+            for setting, comparison in self.comparisons.items()
+            if claim.setting in (None, setting)
         )
 
-    def _format_measured_value(self, published: PublishedResult) -> str:
-        """Return, as text, the value that fedsim measured for a number published in the paper."""
-        if published.metric == ROUNDS_TO_TARGET:
-            return ", ".join(map(str, self.comparison.rounds_to_target[published.of]))
-        interval = compute_t_confidence_interval(self._get_metric_by_seed(published.metric, published.of, published.at))
-        return format_mean_with_interval(interval) if interval.count else "–"
+    @cached_property
+    def published_values(self) -> list[dict[str, Any]]:
+        """Each published value with the measured `values`, their `mean` and `text`, and the `verdict`."""
+        return [
+            vars(number) | {"setting": setting} | _measure_published_value(number, comparison)
+            for number in self.card.published
+            for setting, comparison in self.comparisons.items()
+            if number.setting in (None, setting)
+        ]
+
+    @cached_property
+    def summary_tables(self) -> list[TextTable]:
+        """The main table of each setting."""
+        return [build_summary_table(self.card, *pair, self.records) for pair in self.comparisons.items()]
+
+    @property
+    def panels(self) -> list[MetricSubplot | ForestPlot]:
+        """The plots of the comparison, or with `across` the main metric in each setting."""
+        if "" in self.comparisons:
+            return self.comparison.panels
+        metric = self.card.shown_columns[0]
+        curves = {setting: comparison.curves(metric, band="none") for setting, comparison in self.comparisons.items()}
+        return [MetricSubplot(setting, bands, metric) for setting, bands in curves.items() if bands]
 
     @property
     def claims_table(self) -> TextTable:
@@ -96,31 +134,37 @@ class PaperReproductionResult:
     def published_numbers_table(self) -> TextTable | None:
         """A table of the paper's numbers next to the measured ones, or None if no published numbers are listed."""
         rows = []
-        for number in self.card.published:
-            in_paper = f"{number.value:g}" + (f" ± {number.spread:g}" if number.spread is not None else "")
+        for number in self.published_values:
+            in_paper = f"{number['value']:g}" + (f" ± {number['spread']:g}" if number["spread"] is not None else "")
             rows.append(
                 (
-                    number.of,
-                    describe_metric_and_round(number.metric, number.at),
+                    _join(number["of"], number["setting"]),
+                    describe_metric_and_round(number["metric"], number["at"]),
                     in_paper,
-                    self._format_measured_value(number),
-                    number.where,
+                    number["text"],
+                    number["where"],
+                    number["verdict"],
                 )
             )
-        header = ("", "metric", "paper", "here (mean ± 95 %)", "where")
+        header = ("", "metric", "paper", "here (mean ± 95 %)", "where", "verdict")
         return TextTable("Published numbers", header, tuple(rows)) if rows else None
 
     @property
     def runs_table(self) -> TextTable:
         """A table of all runs, with hashes of each run's scenario, selected clients, model parameters and data."""
         rows = []
-        for entry in self.comparison.entries:
-            summary = entry.outcome.summary
-            hashes = (str(summary.get(key) or "")[:16] for key in ("scenario_hash", "schedule_hash", "params_sha256"))
-            data = self.data_hashes.get(f"{entry.label} {entry.seed}", self.data_hashes.get(str(entry.seed), ""))
-            rows.append((entry.label, str(entry.seed), entry.outcome.status, *hashes, data[:16]))
+        records = {record.summary["run"]: record for record in self.records}
+        for setting, comparison in self.comparisons.items():
+            for entry in comparison.entries:
+                summary = entry.outcome.summary
+                hashes = (
+                    str(summary.get(key) or "")[:16] for key in ("scenario_hash", "schedule_hash", "params_sha256")
+                )
+                record = records.get(summary.get("run"))
+                origin = ("", "", "") if record is None else (record.data[:16], record.commit, record.kernel)
+                rows.append((_join(entry.label, setting), str(entry.seed), entry.outcome.status, *hashes, *origin))
         header = ("", "seed", "state", "scenario hash", "schedule hash", "parameters (sha256)", "data (sha256)")
-        return TextTable("Runs", header, tuple(rows))
+        return TextTable("Runs", (*header, "commit", "kernel"), tuple(rows))
 
     @property
     def provenance_table(self) -> TextTable:
@@ -145,27 +189,28 @@ class PaperReproductionResult:
 
         Each table is paired with the name of its metric.
         """
-        names = [
-            *(measure.name for measure in self.comparison.measures),
-            *[ROUNDS_TO_TARGET] * (self.comparison.target is not None),
-        ]
-        published = [] if self.published_numbers_table is None else [("published", self.published_numbers_table)]
-        return [
-            *published,
-            *zip(names, build_comparison_tables(self.comparison), strict=False),
-            *list_time_and_update_count_tables(self.comparison),
-        ]
+        chosen = build_chosen_settings_table(self.comparisons)
+        optional = {"published": self.published_numbers_table, "tuning": chosen}
+        tables = [(name, table) for name, table in optional.items() if table is not None]
+        is_plain = "" in self.comparisons and not self.card.columns and not self.added
+        if not is_plain or any(run.outcome.curves is not None for run in self.comparison.entries):
+            return tables + [("summary", table) for table in self.summary_tables]
+        budgets = list_time_and_update_count_tables(self.comparison)
+        measured = build_comparison_tables(self.comparison)[self.comparison.tuning is not None :]
+        measured = measured[: len(measured) - len(budgets)]
+        # The tables of features, such as privacy, stand between those of the metrics and that of the target.
+        names = [measure.name for measure in self.comparison.measures]
+        names += [""] * (len(measured) - len(names))
+        if self.comparison.target is not None:
+            names[-1] = ROUNDS_TO_TARGET
+        return [*tables, *zip(names, measured, strict=True), *budgets]
 
     def as_json(self) -> dict[str, Any]:
         """Return the results of reproducing a paper's experiment as a dict for card.json.
 
         It has the verdicts on the paper's claims, the tables, the values of each run, and hashes.
         """
-        comparison = self.comparison.as_json()
-        for strategy in comparison["strategies"]:
-            for run in strategy["runs"]:
-                run["folder"] = run["folder"].rpartition("/")[2]
-                run["error"] = run["error"].replace(str(self.comparison.folder), ".")
+        comparisons = {setting: self._describe_comparison(one) for setting, one in self.comparisons.items()}
         return {
             "card": self.name,
             "title": self.card.title,
@@ -178,8 +223,23 @@ class PaperReproductionResult:
             "data": dict(self.data_hashes),
             "schedules": self._collect_participation_hashes(),
             "tables": [{"metric": metric, **vars(table)} for metric, table in self._published_and_measured_tables],
-            "comparison": comparison,
+            "published": self.published_values,
+            "added": self.added,
+            "not_run": self.not_run,
+            "seeds": self.comparison.seeds,
+            "runs": [_describe_record(record) for record in self.records],
+            **({"comparison": comparisons[""]} if "" in comparisons else {"settings": comparisons}),
         }
+
+    def _describe_comparison(self, comparison: Comparison) -> dict[str, Any]:
+        described = comparison.as_json()
+        for strategy in described["strategies"]:
+            for index, run in enumerate(strategy["runs"]):
+                run["folder"] = run["folder"].rpartition("/")[2]
+                run["error"] = run["error"].replace(str(self.folder), ".")
+                if run["status"] == NOT_RUN and "rounds_to_target" in strategy:
+                    strategy["rounds_to_target"][index] = None
+        return described
 
     def _collect_participation_hashes(self) -> dict[str, str]:
         """Return hashes of which clients were selected in each round, for the result file of a paper reproduction.
@@ -189,7 +249,48 @@ class PaperReproductionResult:
         seed, as in "fedavg 3".
         """
         hashes: dict[str, str] = {}
-        for entry in self.comparison.entries:
-            key = f"{entry.label} {entry.seed}" if entry.label in self.comparison.difference_notes else str(entry.seed)
-            hashes.setdefault(key, str(entry.outcome.summary.get("schedule_hash") or ""))
+        for setting, comparison in self.comparisons.items():
+            for entry in (entry for entry in comparison.entries if entry.outcome.status != NOT_RUN):
+                key = f"{entry.label} {entry.seed}" if entry.label in comparison.difference_notes else str(entry.seed)
+                hashes.setdefault(_join(key, setting), str(entry.outcome.summary.get("schedule_hash") or ""))
         return hashes
+
+
+def _join(label: str, setting: str) -> str:
+    return f"{label}, {setting}" if setting else label
+
+
+def _describe_record(record: RunRecord) -> dict[str, Any]:
+    fields = {name: value for name, value in vars(record).items() if name not in ("summary", "curves", "exit_code")}
+    return fields | {"version": record.summary.get("versions", {}).get("fedsim")}
+
+
+def _check_claim(claim: Claim, comparison: Comparison) -> PaperClaimResult:
+    other = claim.comparison_baseline if isinstance(claim.comparison_baseline, str) else None
+    if claim.metric == ROUNDS_TO_TARGET:
+        rounds = read_rounds_to_target(comparison, claim.of, other)
+        if not rounds:
+            return check_paper_claim(claim, [])
+        if other is None:
+            return check_claim_against_round_count(claim, rounds)
+        return check_rounds_to_target_claim(claim, rounds, read_rounds_to_target(comparison, other, claim.of))
+    other_values = None if other is None else read_values(comparison, claim.metric, other, claim.at)
+    return check_paper_claim(claim, read_values(comparison, claim.metric, claim.of, claim.at), other_values)
+
+
+def _measure_published_value(number: PublishedResult, comparison: Comparison) -> dict[str, Any]:
+    values = read_values(comparison, number.metric, number.of, number.at)
+    interval = compute_t_confidence_interval(values)
+    text = format_mean_with_interval(interval)
+    if number.metric == ROUNDS_TO_TARGET:
+        text = ", ".join(map(str, read_rounds_to_target(comparison, number.of))) or "–"
+    seeds = sum(run.label == number.of and run.outcome.status != NOT_RUN for run in comparison.entries)
+    if seeds < len(values):
+        verdict = "incomplete" if seeds else NOT_RUN
+    elif number.tolerance is None or seeds < 2:
+        verdict = ""
+    else:
+        excess = interval.mean - number.value
+        is_close = (excess if number.at_most else abs(excess)) <= number.tolerance
+        verdict = "met" if is_close and interval.count == seeds else "missed"
+    return {"values": values, "mean": interval.mean, "seeds": seeds, "text": text, "verdict": verdict}

@@ -13,6 +13,7 @@ from fedsim.cli.study.progress import exit_on_interrupt_signal, print_scenario_w
 
 if TYPE_CHECKING:
     from fedsim.analysis.cards.result import PaperReproductionResult
+    from fedsim.analysis.comparison import ComparedRun
 
 
 def reproduce(
@@ -34,6 +35,22 @@ def reproduce(
     overwrite: OverwriteStudyOption = False,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the verdicts.")] = False,
     device: DeviceOption = None,
+    add: Annotated[
+        list[str] | None,
+        typer.Option(metavar="METHOD", help="Add a method, such as ./mine.py:MyRule or fedprox:proximal_mu=0.1."),
+    ] = None,
+    tune: Annotated[
+        list[str] | None,
+        typer.Option(metavar="KEY=V1,V2", help="Values to try for an option of the added method. Repeatable."),
+    ] = None,
+    only: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Train only this entry, setting or seed (as in seed=2). Repeatable."),
+    ] = None,
+    record: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Add each finished run to this file, and do not train those that it has."),
+    ] = None,
 ) -> None:
     """Reproduce a paper's experiment and report whether each claim holds, fails, or is undecided with these seeds.
 
@@ -46,6 +63,7 @@ def reproduce(
     --------
     fedsim reproduce --list
     fedsim reproduce fedvarp-digits --quick --seeds 2
+    fedsim reproduce fedvarp-digits --quick --seeds 2 --add fedau
     """
     if listed:
         _print_available_cards()
@@ -56,8 +74,8 @@ def reproduce(
         raise ScenarioError(
             "name the paper experiment (card) to reproduce; `fedsim reproduce --list` shows the choices"
         )
-    from fedsim.analysis.cards.files import HTML_FILE, JSON_FILE, PNG_FILE, SVG_FILE
-    from fedsim.cli.study.compare import print_failed_or_empty_runs, print_run_result
+    from fedsim.analysis.cards.files import HTML_FILE, JSON_FILE, PNG_FILE, SVG_FILE, TEX_FILE
+    from fedsim.cli.study.compare import print_failed_or_empty_runs
     from fedsim.study.reproduce import load_paper_reproduction_card
     from fedsim.study.reproduce import reproduce as run
     from fedsim.study.seeds import parse_seeds
@@ -75,16 +93,31 @@ def reproduce(
             out=out,
             overwrite=overwrite,
             parallel=parallel,
-            on_result=None if quiet else print_run_result,
+            on_result=None if quiet else _print_run_with_folder,
             on_progress=None if quiet else partial(typer.echo, err=True),
+            add=add or (),
+            tune=tune or (),
+            only=only or (),
+            record=record,
         )
-    if not quiet:
-        for table in result.tables[1:]:
+    if not quiet or add:
+        for table in result.summary_tables if quiet else result.tables[1:]:
             typer.echo(f"\n{table.as_text()}")
+    if add:
+        typer.echo(f"\n{(result.folder / TEX_FILE).read_text('utf-8')}")
     _print_claim_verdicts(result)
-    files = ", ".join((JSON_FILE, HTML_FILE, PNG_FILE, SVG_FILE))
-    typer.echo(f"\n{result.comparison.folder}/: {files}, and the files of `fedsim compare`")
-    print_failed_or_empty_runs(result.comparison)
+    if result.not_run:
+        typer.echo(f"\n{sum(map(len, result.not_run.values()))} runs were not run; {JSON_FILE} lists them")
+    typer.echo(f"\n{result.folder}/: {', '.join((JSON_FILE, HTML_FILE, TEX_FILE, PNG_FILE, SVG_FILE))}")
+    for setting, comparison in result.comparisons.items():
+        print_failed_or_empty_runs(comparison, setting and f", {setting}")
+
+
+def _print_run_with_folder(run: ComparedRun) -> None:
+    from fedsim.cli.study.compare import print_run_result
+
+    if run.outcome.curves is None:
+        print_run_result(run)
 
 
 def _print_claim_verdicts(result: PaperReproductionResult) -> None:
@@ -105,5 +138,5 @@ def _print_available_cards() -> None:
         assert card is not None, f"{name}: the built-in card is invalid"
         data = f"{dataset}{' (you provide the files)' if card.files else ''}"
         hours = f"full {card.hours.full:g} h, quick {60 * card.hours.quick:.2g} min"
-        claims = f"{len(card.claims)} claim{'s' * (len(card.claims) > 1)}, {card.seeds} seeds"
+        claims = f"{len(card.claims)} claim{'s' * (len(card.claims) > 1)}, {card.seeds} seed{'s' * (card.seeds > 1)}"
         typer.echo(f"\n{name}  {card.title}\n  {claims}; {hours}; data: {data}")

@@ -7,7 +7,7 @@ data. The comparison then trains each method with its best values on all trainin
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, is_dataclass, replace
+from dataclasses import dataclass, field, is_dataclass, replace
 from itertools import islice, product
 from math import nan, prod
 from operator import index
@@ -16,15 +16,15 @@ from typing import Any, SupportsIndex
 import numpy as np
 
 from fedsim.analysis.comparison import ComparedRun
-from fedsim.analysis.frames import load_run
-from fedsim.analysis.run_result import RunResult
+from fedsim.analysis.frames import load_runs
+from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.run_set import get_global_model_metric
 from fedsim.analysis.tables import format_settings
 from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
 from fedsim.core import FedsimError, Problem, ScenarioError
 from fedsim.core.config.key_aliases import replace_key_aliases, resolve_field_name
 from fedsim.metrics.registry import MAIN_METRICS, explain_unrankable_metric
-from fedsim.scenario import Scenario, convert_to_yaml_value, override, parse_yaml_text
+from fedsim.scenario import Scenario, convert_to_yaml_value, hash_input_files, override, parse_yaml_text
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.error_messages import did_you_mean, format_value
 from fedsim.scenario.loading import MAX_RUNS
@@ -51,6 +51,14 @@ class HyperparameterTuningOptions:
     axes: CandidateValues
     num_seeds: int = 2
     metric: str | None = None
+    axes_by_label: Mapping[str, CandidateValues] = field(default_factory=dict)
+    """The entries that have their own grid instead of `axes`."""
+    trial_overrides: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def all_axes(self) -> CandidateValues:
+        """Every key that some entry tunes, with the values of one of them."""
+        return {key: values for axes in (self.axes, *self.axes_by_label.values()) for key, values in axes.items()}
 
     @classmethod
     def from_options(
@@ -141,6 +149,7 @@ class TuningGrid:
     seeds: tuple[int, ...]
     points: tuple[TuningCandidate, ...]
     skip_reasons: Mapping[tuple[str, str], str]
+    setting: str = ""
 
     @property
     def planned_runs(self) -> list[tuple[TuningCandidate, PlannedRun]]:
@@ -148,9 +157,13 @@ class TuningGrid:
         return [
             (
                 point,
-                PlannedRun.from_scenario(
+                PlannedRun(
                     f"{point.label}-{format_settings(point.values)}-seed{seed}",
                     replace(point.tuning_scenario, seed=seed),
+                    hash_input_files(point.tuning_scenario),
+                    entry=point.label,
+                    setting=self.setting,
+                    trial=point.values,
                 ),
             )
             for seed in self.seeds
@@ -178,15 +191,21 @@ def build_tuning_grid(
     ScenarioError : a key exists in none of the methods, or some values are invalid. All problems are reported together.
     """
     skip_reasons: dict[tuple[str, str], str] = {}
+    axes = {label: request.axes_by_label.get(label, request.axes) for label in scenarios}
     for label, scenario in scenarios.items():
-        for key in request.axes:
+        for key in axes[label]:
             if _config_lacks_key(scenario, key):
                 skip_reasons[label, key] = "it has no such option"
             elif any(_are_scenario_keys_equal_or_nested(key, explicit) for explicit in explicit_keys[label]):
                 skip_reasons[label, key] = "the entry sets it explicitly"
     _reject_untunable_keys(request.axes, scenarios, skip_reasons)
-    tuned = {label: [key for key in request.axes if (label, key) not in skip_reasons] for label in scenarios}
-    count = request.num_seeds * sum(prod(len(request.axes[key]) for key in keys) for keys in tuned.values() if keys)
+    for label, own in request.axes_by_label.items():
+        extra = {key: values for key, values in own.items() if key not in request.axes}
+        _reject_untunable_keys(extra, {label: scenarios[label]}, skip_reasons)
+    tuned = {label: [key for key in axes[label] if (label, key) not in skip_reasons] for label in scenarios}
+    count = request.num_seeds * sum(
+        prod(len(axes[label][key]) for key in keys) for label, keys in tuned.items() if keys
+    )
     if count > MAX_RUNS:
         raise ScenarioError(f"--tune: needs {count:,} runs, but at most {MAX_RUNS:,} are allowed; list fewer values")
     first = next(iter(scenarios.values()))
@@ -196,14 +215,15 @@ def build_tuning_grid(
             "set `validation` once, for the whole scenario"
         )
     exact = first.data.dataset == "quadratic"  # A quadratic problem has no examples to hold out.
-    validation = None if exact else first.validation or DEFAULT_VALIDATION
+    validation = None if exact else request.trial_overrides.get("validation") or first.validation or DEFAULT_VALIDATION
+    trial = {**request.trial_overrides, "validation": validation, "probe": None}  # Tuning needs no probe.
     points: list[TuningCandidate] = []
     problems: dict[Problem, None] = {}
     for label, keys in tuned.items():
-        for values in product(*(request.axes[key] for key in keys)) if keys else ():
+        for values in product(*(axes[label][key] for key in keys)) if keys else ():
             settings = dict(zip(keys, values, strict=True))
             try:
-                points.append(_build_hyperparameter_candidate(label, scenarios[label], settings, validation))
+                points.append(_build_hyperparameter_candidate(label, scenarios[label], settings, trial))
             except ScenarioError as error:
                 where = f"--tune {format_settings(settings)} ({label})"
                 problems.update({replace(p, file=where, line=1, column=0): None for p in error.problems})
@@ -215,10 +235,10 @@ def build_tuning_grid(
 
 
 def _build_hyperparameter_candidate(
-    label: str, scenario: Scenario, values: Mapping[str, Any], validation: float | None
+    label: str, scenario: Scenario, values: Mapping[str, Any], trial: Mapping[str, Any]
 ) -> TuningCandidate:
     compared = override(scenario, [*values.items(), ("validation", None)])
-    tried = override(scenario, [*values.items(), ("validation", validation), ("probe", None)])  # Tuning needs no probe.
+    tried = override(scenario, [*values.items(), *trial.items()])
     name = f"{scenario.name}, {format_settings(values)}"[:200]
     return TuningCandidate(
         label, values, replace(tried, name=name, stop=remove_early_stopping_target(tried.stop)), compared
@@ -298,9 +318,11 @@ def run_grid_search(
     plan = grid.planned_runs
     runs = [item for _, item in plan]
 
-    def start(finished: dict[int, RunResult], _: JobsByIndex) -> None:
-        reused_note = f", {len(finished)} of them finished before" if finished else ""
-        runner.report(f"tuning {', '.join(grid.request.axes)}: {len(runs)} runs{reused_note}")
+    def start(finished: dict[int, RunResult], jobs: JobsByIndex) -> None:
+        reused = sum(outcome.status != NOT_RUN for outcome in finished.values())
+        reused_note = f", {reused} of them finished before" if reused else ""
+        if reused or jobs:
+            runner.report(f"tuning {', '.join(grid.request.all_axes)}: {reused + len(jobs)} runs{reused_note}")
 
     def record(index: int, outcome: RunResult) -> None:
         point, run = plan[index]
@@ -318,8 +340,11 @@ def run_grid_search(
         TuningCandidateResult(point.label, point.values, tuple(values[index::width]))
         for index, point in enumerate(grid.points)
     )
+    # Nothing is chosen from a part of a grid.
+    unfinished = {run.entry for run, outcome in zip(runs, outcomes, strict=True) if outcome.status == NOT_RUN}
+    complete = tuple(point for point in tried if point.label not in unfinished)
     result = GridSearchResults(
-        metric, grid.validation_fraction, grid.request.axes, grid.seeds, tried, grid.skip_reasons, last, averaged
+        metric, grid.validation_fraction, grid.request.all_axes, grid.seeds, complete, grid.skip_reasons, last, averaged
     )
     best = {
         label: next(point.comparison_scenario for point, item in zip(grid.points, tried, strict=True) if item is picked)
@@ -370,12 +395,12 @@ def _read_final_metric_values(outcome: RunResult, metric: str, last: int) -> lis
 
     `last` is the number of evaluations to return.
     """
-    if outcome.exit_code:
+    if outcome.exit_code or outcome.status == NOT_RUN:
         return []
     metric = metric if metric in outcome.final else get_global_model_metric(metric)
     if last == 1 and metric in outcome.final:
         return [float(outcome.final[metric])]
-    rows = load_run(outcome.folder)
+    rows = load_runs([outcome], [metric])
     # Round 0 evaluates the untrained model, which does not depend on the tuned values.
     values = rows[(rows["metric"] == metric) & (rows["round"] > 0)].sort_values("round")["value"]
     return [float(value) for value in values.tail(last)]

@@ -1,0 +1,98 @@
+"""Records of a card's finished runs, which stand in for their folders.
+
+A file of records has one line of JSON per run, so the files of two machines merge by concatenation.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from fedsim.analysis.run_result import RunResult
+from fedsim.core import ScenarioError
+from fedsim.core.file_formats import KEY, VersionedFormat
+from fedsim.metrics.event_json import to_json_types
+from fedsim.system.files import atomic_write, reporting_disk_errors
+
+RECORDS_FILE = "runs.jsonl"
+RECORD_FORMAT = VersionedFormat("record of a run")
+RecordKey = tuple[str, str, str, str]
+"""A run's setting, entry, protocol and data."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunRecord:
+    """What a card's tables and figures need of one run, and where it came from.
+
+    Attributes
+    ----------
+    setting, entry, seed : its place in the card. The setting is empty without `across`.
+    trial : the values that it tried on validation data, if it is a tuning trial.
+    protocol, data : the hashes of its scenario, and of its examples with their split.
+    commit : the commit of fedsim that trained it, if that is known.
+    seconds : the time of its rounds and evaluations.
+    totals : `bytes_sent` and `bytes_stored`, if the card shows them.
+    summary : a part of summary.json, without paths.
+    curves : the rounds and values of the card's metrics.
+    """
+
+    setting: str
+    entry: str
+    seed: int
+    trial: Mapping[str, Any] | None
+    protocol: str
+    data: str
+    commit: str
+    kernel: str
+    seconds: float
+    status: str
+    exit_code: int
+    totals: Mapping[str, float]
+    summary: Mapping[str, Any]
+    curves: Mapping[str, tuple[Sequence[int], Sequence[float]]]
+
+    @property
+    def key(self) -> RecordKey:
+        """What a planned run must share with this one to be replaced by it."""
+        return self.setting, self.entry, self.protocol, self.data
+
+    def as_result(self, folder: Path) -> RunResult:
+        """Return the result of the run. `folder` only names it."""
+        error = f"after round {self.summary.get('rounds')}" if self.exit_code else ""
+        return RunResult(folder, self.status, self.summary, self.exit_code, error, was_reused=True, curves=self.curves)
+
+
+def read_records(path: Path) -> dict[RecordKey, RunRecord]:
+    """Return the last record of each run in a file, which may be missing."""
+    records = {}
+    for number, line in enumerate(_read_lines(path), start=1):
+        if not line.strip():
+            continue
+        try:
+            fields = dict(RECORD_FORMAT.upgrade(dict(json.loads(line)), path))
+            del fields[KEY]
+            record = RunRecord(**fields)
+            records[record.key] = record
+        except (ValueError, TypeError, KeyError) as error:
+            raise ScenarioError(f"{path}:{number}: is not the record of a run; remove the line") from error
+    return records
+
+
+def append_record(path: Path, record: RunRecord) -> None:
+    """Add a line to a file. A kill leaves either the whole line or none of it."""
+    line = json.dumps(to_json_types({KEY: RECORD_FORMAT.version, **vars(record)}), separators=(",", ":"))
+    with reporting_disk_errors(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        atomic_write(path, b"\n".join([*_read_lines(path), line.encode(), b""]))
+
+
+def _read_lines(path: Path) -> list[bytes]:
+    try:
+        return path.read_bytes().splitlines()
+    except FileNotFoundError:
+        return []
+    except OSError as error:
+        raise ScenarioError(f"{path}: cannot be read: {error.strerror}") from error

@@ -1,0 +1,148 @@
+"""A card's main table for one setting: a row per entry, and a column for each of `card.columns`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from math import nan
+
+from fedsim.analysis.cards.records import RunRecord
+from fedsim.analysis.comparison import Comparison
+from fedsim.analysis.paired_statistics import (
+    Paired,
+    RoundsToTarget,
+    compute_median_rounds_to_target,
+    compute_t_confidence_interval,
+)
+from fedsim.analysis.paper_table import escape_latex
+from fedsim.analysis.run_result import NOT_RUN, SUCCESS_STATUSES
+from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval, format_number
+from fedsim.metrics.registry import get_display_name, get_metric_or_placeholder
+from fedsim.scenario.card import BYTES_SENT, BYTES_STORED, Card
+from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, RoundSelector
+
+_HEADERS = {
+    BYTES_SENT: "MB sent",
+    BYTES_STORED: "MB stored",
+    "client_accuracy_p1": "rarest tenth",
+    "probe_bias2": "squared bias",
+    "probe_variance": "variance",
+}
+
+
+def read_values(comparison: Comparison, metric: str, label: str, at: RoundSelector = None) -> list[float]:
+    """Return an entry's value for each seed, or NaN where it has none."""
+    if metric == ROUNDS_TO_TARGET:
+        return [nan if run.censored else run.round for run in comparison.rounds_to_target[label]]
+    if at is not None:
+        return comparison.get_metric_values_at_round(metric, label, at)
+    measure = next((measure for measure in comparison.measures if metric in (measure.name, measure.metric)), None)
+    return [nan] * len(comparison.seeds) if measure is None else comparison.values(measure, label)
+
+
+def read_rounds_to_target(comparison: Comparison, label: str, other: str | None = None) -> list[RoundsToTarget]:
+    """Return an entry's rounds to the target, for the seeds that it and `other` have run."""
+    absent = {run.seed for run in comparison.entries if run.label in (label, other) and run.outcome.status == NOT_RUN}
+    by_seed = zip(comparison.seeds, comparison.rounds_to_target[label], strict=True)
+    return [rounds for seed, rounds in by_seed if seed not in absent]
+
+
+def build_summary_table(card: Card, setting: str, comparison: Comparison, records: Sequence[RunRecord]) -> TextTable:
+    """Return the table of one setting, whose title names the winner if there is one."""
+    main, *others = card.shown_columns
+    at = None if card.columns else card.claims[0].at
+    values = {label: dict(enumerate(read_values(comparison, main, label, at))) for label in comparison.labels}
+    paired = Paired(values, comparison.baseline)
+    rows = []
+    for label in comparison.labels:
+        own = [run for run in records if (run.setting, run.entry, run.trial) == (setting, label, None)]
+        difference = paired.differences.get(label)
+        rows.append(
+            (
+                f"{label} (oracle)" if label in card.oracles else label,
+                format_mean_with_interval(paired.intervals[label]),
+                "baseline" if difference is None else format_difference_with_interval(difference),
+                *(_format_cell(comparison, column, label, own) for column in others),
+                _count_runs(comparison, label),
+            )
+        )
+    first = _name_column(card, main) + ("" if at is None else f" (round: {at})")
+    header = (
+        "",
+        first,
+        f"difference to {comparison.baseline}",
+        *(_name_column(card, name) for name in others),
+        "seeds",
+    )
+    title = f"{setting or 'Results'} (mean ± 95 %): {_name_winner(card, comparison, paired)}"
+    return TextTable(title, header, tuple(rows))
+
+
+def _name_column(card: Card, column: str) -> str:
+    if column == ROUNDS_TO_TARGET and card.target is not None:
+        return f"rounds to {card.target.value:g}"
+    return _HEADERS.get(column) or get_display_name(column)
+
+
+def _format_cell(comparison: Comparison, column: str, label: str, records: Sequence[RunRecord]) -> str:
+    if column == ROUNDS_TO_TARGET:
+        rounds = read_rounds_to_target(comparison, label)
+        return str(compute_median_rounds_to_target(rounds)) if rounds else "–"
+    if column in (BYTES_SENT, BYTES_STORED):
+        totals = [record.totals.get(column, nan) for record in records if not record.exit_code]
+        return format_number(compute_t_confidence_interval(totals).mean / 1e6, ",.1f")
+    interval = compute_t_confidence_interval(read_values(comparison, column, label))
+    return format_number(interval.mean, ".2g") if column.startswith("probe_") else format_mean_with_interval(interval)
+
+
+def _count_runs(comparison: Comparison, label: str) -> str:
+    statuses = (run.outcome.status for run in comparison.entries if run.label == label)
+    counts = Counter("" if status in SUCCESS_STATUSES else f" {status}" for status in statuses)
+    return ", ".join(f"{count}{status}" for status, count in sorted(counts.items()))
+
+
+def _name_winner(card: Card, comparison: Comparison, paired: Paired) -> str:
+    """Name the entry that finished every seed, and whose paired interval beats each rival that has a value."""
+    if any(run.outcome.status == NOT_RUN for run in comparison.entries):
+        return "incomplete"
+    worse = {"higher": "below", "lower": "above", None: None}[get_metric_or_placeholder(card.shown_columns[0]).better]
+    counts = {label: interval.count for label, interval in paired.intervals.items() if label not in card.oracles}
+    rivals = {label: paired.values[label] for label, count in counts.items() if count}
+    for label in rivals:
+        sides = {difference.sign_if_significant for difference in Paired(rivals, label).differences.values()}
+        if sides == {worse} and counts[label] == len(comparison.seeds):
+            return f"{label} wins"
+    return "no clear winner"
+
+
+def build_chosen_settings_table(comparisons: dict[str, Comparison]) -> TextTable | None:
+    """Return what tuning chose for each entry and setting, or None if nothing was tuned."""
+    rows = []
+    for setting, comparison in comparisons.items():
+        if (tuning := comparison.tuning) is not None:
+            for label, best in tuning.best_settings_by_method.items():
+                trials = [point for point in tuning.grid_points if point.label == label]
+                diverged = sum(any(value != value for value in point.results) for point in trials)
+                count = f"{len(trials)}, {diverged} diverged" if diverged else str(len(trials))
+                edges = ", ".join(tuning.find_hyperparameters_at_grid_edge(best))
+                rows.append((f"{label}, {setting}" if setting else label, best.settings_text, count, edges))
+    header = ("", "chosen", "trials", "at the edge of its grid")
+    return TextTable("Chosen on validation data", header, tuple(rows)) if rows else None
+
+
+def format_as_latex(tables: Sequence[TextTable]) -> str:
+    """Return tables with the same header as one `tabular` for booktabs, with a block for each."""
+
+    def escape(text: str) -> str:
+        return r"$\pm$".join(escape_latex(part) for part in text.split("±"))
+
+    def format_row(cells: Sequence[str]) -> str:
+        # After a line break, LaTeX would take a leading [ or * for an option.
+        return "{}" * cells[0].startswith(("[", "*")) + " & ".join(map(escape, cells)) + r" \\"
+
+    width = len(tables[0].header)
+    lines = [rf"\begin{{tabular}}{{l{'r' * (width - 1)}}}", r"\toprule", format_row(tables[0].header)]
+    for table in tables:
+        lines += [r"\midrule", rf"\multicolumn{{{width}}}{{l}}{{\emph{{{escape(table.title)}}}}} \\"]
+        lines += map(format_row, table.rows)
+    return "\n".join([*lines, r"\bottomrule", r"\end{tabular}", ""])

@@ -1,0 +1,1 @@
+"""What `fedsim reproduce` adds to a comparison: recorded runs, parts, added methods and the time left."""

@@ -1,0 +1,99 @@
+"""`--add`: make a method an entry of a card, with the card's budget for tuning."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from math import prod
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from fedsim.core import ScenarioError
+from fedsim.metrics import MetricsConfig
+from fedsim.scenario import Scenario, override, parse_yaml_text
+from fedsim.scenario.config_types import get_config_keys
+from fedsim.study.run_execution import PlannedRun
+from fedsim.study.runner import StudyRunner
+from fedsim.study.search.tuning import CandidateValues
+from fedsim.study.strategy_lists import (
+    CommandLineScenarioVariant,
+    append_scenario_variants,
+    get_compared_methods_by_label,
+    parse_strategies,
+)
+from fedsim.system.signals import StopSignals
+
+_CHECKED_ROUNDS = 2
+
+
+def add_methods(scenario: Scenario, methods: Sequence[str], report: Callable[[str], None]) -> Scenario:
+    """Append methods, written as for `--strategies`, to a card's entries."""
+    for name, options in (method for text in methods for method in parse_strategies(text)):
+        entry = _build_entry(name, options)
+        while entry["name"] in get_compared_methods_by_label(scenario):
+            entry["name"] += " (added)"
+        try:
+            scenario = _append_entry(scenario, entry)
+        except ScenarioError:
+            if scenario.probe is None:
+                raise
+            scenario = _append_entry(scenario, entry | {"probe": None})
+            report(f"{entry['name']} runs without the probe, which does not apply to it")
+    return scenario
+
+
+def _build_entry(name: str, options: dict[str, str]) -> dict[str, Any]:
+    file, _, member = name.rpartition(":")
+    # A path on the command line starts at the working folder, not at the card's.
+    reference = f"{os.path.abspath(os.path.expanduser(file))}:{member}" if file.endswith(".py") else name
+    entry: dict[str, Any] = {"name": ":".join([member, *map("=".join, options.items())])}
+    entry["strategy"] = {"name": reference}
+    return entry | {_qualify(key): parse_yaml_text(value) for key, value in options.items()}
+
+
+def _qualify(key: str) -> str:
+    """Take a key that starts with no section of a scenario for an option of the strategy."""
+    return key if key.partition(".")[0] in get_config_keys(Scenario) else f"strategy.{key}"
+
+
+def _append_entry(scenario: Scenario, entry: dict[str, Any]) -> Scenario:
+    entries = append_scenario_variants(scenario, None, [CommandLineScenarioVariant(entry)], ())
+    try:
+        return override(scenario, [("compare", entries)])
+    except ScenarioError as error:
+        problems = [
+            replace(problem, file=f"--add {entry['name']}", line=1, column=0, key=problem.key.split(".", 2)[-1])
+            for problem in error.problems
+        ]
+        raise ScenarioError(problems or str(error)) from None
+
+
+def fit_grid_to_budget(own: CandidateValues, default: CandidateValues, where: str = "--tune") -> CandidateValues:
+    """Combine a method's own grid with the first key of the card's, and with as many of the others as fit.
+
+    >>> fit_grid_to_budget({"fade": (0, 1)}, {"client.lr": (1, 2, 3), "strategy.server_lr": (1, 2)})
+    {'client.lr': (1, 2, 3), 'strategy.fade': (0, 1)}
+    """
+    budget = prod(map(len, default.values()))
+    grid = dict([*default.items()][:1]) | {_qualify(key): values for key, values in own.items()}
+    if default and (trials := prod(map(len, grid.values()))) > budget:
+        sizes = " x ".join(f"{len(values)} of {key}" for key, values in grid.items())
+        raise ScenarioError(
+            f"{where}: makes {trials} trials ({sizes}), but each method gets {budget}; list fewer values"
+        )
+    for key, values in default.items():
+        if key not in grid and prod(map(len, grid.values())) * len(values) <= budget:
+            grid[key] = values
+    return grid
+
+
+def check_method_runs(run: PlannedRun, signals: StopSignals) -> None:
+    """Try two rounds in a temporary folder, so that a broken method fails before the study starts."""
+    short = replace(run.scenario, rounds=_CHECKED_ROUNDS, metrics=MetricsConfig(), checkpoint=None)
+    with TemporaryDirectory(prefix="fedsim-") as folder:
+        runner = StudyRunner(Path(folder), 1, lanes=False, overwrite=False, signals=signals, on_progress=None)
+        (result,) = runner.run([replace(run, scenario=short)], lambda *_: None, lambda *_: None)
+    if result.status == "failed":
+        raise ScenarioError(f"--add {run.entry}: {result.error}")

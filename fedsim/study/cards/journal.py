@@ -1,0 +1,140 @@
+"""Decide which of a card's runs are trained, quoted from a record or left out, and record those that end."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from fedsim.analysis.cards.records import RECORDS_FILE, RecordKey, RunRecord, append_record, read_records
+from fedsim.analysis.run_result import NOT_RUN, SUCCESS_STATUSES, RunResult
+from fedsim.core import ScenarioError
+from fedsim.metrics.sinks.console import format_duration
+from fedsim.scenario.card import Card
+from fedsim.scenario.error_messages import did_you_mean
+from fedsim.study.cards.progress import Progress
+from fedsim.study.cards.provenance import DataHashes, describe_run, hash_protocol
+from fedsim.study.run_execution import ExecutableRun, PlannedRun, SequentialScenarioRunner
+from fedsim.system.signals import get_stop_signals
+from fedsim.system.versions import read_commit
+
+
+@dataclass(frozen=True)
+class Part:
+    """The entries, settings and seeds that `--only` selects."""
+
+    entries: set[str]
+    settings: set[str]
+    seeds: set[str]
+
+    @classmethod
+    def parse(cls, only: Sequence[str], runs: Sequence[PlannedRun]) -> Part:
+        """Sort names into the three kinds. A kind that is not named is selected whole."""
+        entries = [run.entry for run in runs]
+        settings = [run.setting for run in runs]
+        seeds = [f"seed={run.scenario.seed}" for run in runs if run.trial is None]
+        known = dict.fromkeys(filter(None, [*entries, *settings, *seeds]))
+        for name in only:
+            if name not in known:
+                choices = f"{did_you_mean(name, known)}; choose from {', '.join(map(repr, known))}"
+                raise ScenarioError(f"--only: {name!r} is no entry, setting or seed of this card{choices}")
+        return cls(*({*kind} & {*only} or {*kind} for kind in (entries, settings, seeds)))
+
+    def __contains__(self, run: PlannedRun) -> bool:
+        has_seed = run.trial is not None or f"seed={run.scenario.seed}" in self.seeds
+        return has_seed and run.entry in self.entries and run.setting in self.settings
+
+
+class CardJournal:
+    """The `Journal` of `fedsim reproduce`. Every finished run is recorded in the output folder, and in `file`.
+
+    `used` collects the records of the runs in the results.
+    """
+
+    def __init__(self, card: Card, part: Part, folder: Path, file: Path | None, report: Callable[[str], None]) -> None:
+        self.card = card
+        self.part = part
+        self.report = report
+        self.data_hashes = DataHashes()
+        self.progress = Progress(report, 0)
+        self.used: dict[RecordKey, RunRecord] = {}
+        self._loader = SequentialScenarioRunner(get_stop_signals())
+        self._commit = read_commit()
+        self._files = {path: read_records(path) for path in (folder / RECORDS_FILE, file) if path is not None}
+        self._own = self._files[folder / RECORDS_FILE]
+        self._quotable = {} if file is None else dict(self._files[file])
+
+    def quote_baselines(self, file: Path, runs: Sequence[PlannedRun]) -> None:
+        """Let the shipped records replace these runs, and say why if some cannot."""
+        shipped = read_records(file)
+        self._quotable = shipped | self._quotable
+        data = {(record.setting, record.entry, record.seed): record.data for record in shipped.values()}
+        reasons = Counter[str]()
+        runs = [run for run in runs if run in self.part]
+        for run in self._list_missing(runs, shipped):
+            place = run.setting, run.entry, run.scenario.seed
+            if place not in data:
+                reasons["no results are shipped for them"] += 1
+            elif data[place] != self.data_hashes.compute(run.scenario, run.scenario.seed):
+                reasons["the data's hash differs from that of the shipped results"] += 1
+            else:
+                reasons["the protocol differs from that of the shipped results"] += 1
+        if quoted := len(runs) - reasons.total():
+            self.report(f"quoting {quoted} runs of the baselines from the shipped results")
+        for reason, count in reasons.items():
+            self.report(f"training {count} runs of the baselines again: {reason}")
+
+    def announce(self, runs: Sequence[PlannedRun], round_s: float, cores: int, *, overwrite: bool) -> None:
+        """Report the expected time, given the seconds that a round takes on one core."""
+        selected = [run for run in runs if run in self.part]
+        missing = self._list_missing(selected, {} if overwrite else self._quotable | self._own)
+        rounds = sum(run.scenario.rounds for run in missing)
+        self.progress = Progress(self.report, rounds)
+        cores = max(1, min(cores, len(missing)))
+        expected = f"about {format_duration(rounds * round_s / cores)} on {cores} core{'s' * (cores > 1)}"
+        self.report(f"expected time: {expected}, to train {len(missing)} of {len(runs)} runs")
+
+    def recall(self, run: PlannedRun, job: ExecutableRun) -> RunResult | None:
+        """Return a recorded result, one that says "not run", or None if the run must be trained."""
+        is_selected = run in self.part
+        record = None
+        if (self._quotable or self._own) and not (is_selected and job.overwrite):
+            key = self._identify(run)
+            record = self._quotable.get(key) or (None if is_selected else self._own.get(key))
+        # The run's own folder may hold an unfinished attempt, which must not be read.
+        nowhere = job.folder.with_name(f"{job.folder.name}-absent")
+        if record is not None:
+            self.used[record.key] = record
+            return record.as_result(nowhere)
+        if not is_selected:
+            return RunResult(nowhere, NOT_RUN, was_reused=True, curves={})
+        self.progress.add(job.folder, run.scenario.rounds, resumes=not job.overwrite)
+        return None
+
+    def note(self, run: PlannedRun, result: RunResult) -> None:
+        """Record a run, unless it failed for another reason than divergence."""
+        if result.status in (*SUCCESS_STATUSES, "diverged") and "run" in result.summary:
+            key = self._identify(run)
+            record = self._own.get(key)
+            if record is None or record.summary["run"] != result.summary["run"]:
+                commit = "" if result.was_reused else self._commit
+                record = describe_run(self.card, run, key, result, commit, self._loader)
+            self.used[key] = record
+            for path, records in self._files.items():
+                if key not in records or records[key].summary["run"] != record.summary["run"]:
+                    append_record(path, record)
+                    records[key] = record
+        if not result.was_reused:
+            self.progress.finish(result.folder)
+
+    def _identify(self, run: PlannedRun) -> RecordKey:
+        return run.setting, run.entry, hash_protocol(run), self.data_hashes.compute(run.scenario, run.scenario.seed)
+
+    def _list_missing(self, runs: Sequence[PlannedRun], records: dict[RecordKey, RunRecord]) -> list[PlannedRun]:
+        """Predict which runs have no record. A tuned entry's scenario is not known yet, so its trials speak for it."""
+        missing = [run for run in runs if not records or self._identify(run) not in records]
+        tuned = {(run.setting, run.entry) for run in runs if run.trial is not None}
+        tuned -= {(run.setting, run.entry) for run in missing if run.trial is not None}
+        done = {(*key[:2], record.seed) for key, record in records.items() if key[:2] in tuned}
+        return [run for run in missing if (run.setting, run.entry, run.scenario.seed) not in done]

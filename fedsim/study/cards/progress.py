@@ -1,0 +1,71 @@
+"""Report how far a card is, and how long the rest will take."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from threading import Event, Thread
+from time import monotonic
+
+from fedsim.metrics.sinks.console import format_duration
+
+INTERVAL_S = 20.0
+
+
+class Progress:
+    """Counts the rounds in the folders of the runs, which other processes write. All rounds count equally."""
+
+    def __init__(self, report: Callable[[str], None], rounds: int) -> None:
+        self._report = report
+        self._planned = rounds
+        self._began = monotonic()
+        self._expected: dict[Path, range] = {}
+        self._finished: set[Path] = set()
+
+    def add(self, folder: Path, rounds: int, *, resumes: bool) -> None:
+        """Watch a run that is about to be trained."""
+        done = min(_count_rounds(folder), rounds - 1) if resumes else 0
+        self._planned -= done
+        self._expected[folder] = range(done, rounds)
+
+    def finish(self, folder: Path) -> None:
+        """Count all of a run's rounds, even if it stopped early."""
+        self._finished.add(folder)
+        self.report()
+
+    def report(self) -> None:
+        """Report the rounds that are done, and the time left at the rate so far."""
+        expected = dict(self._expected)
+        done = 0
+        for folder, rounds in expected.items():
+            count = _count_rounds(folder)
+            # A whole run that has not been reported as finished is an earlier one, which will be overwritten.
+            done += len(rounds) if folder in self._finished else (count - rounds.start) * (count in rounds)
+        total = max(self._planned, sum(map(len, expected.values())))
+        if 0 < done < total:
+            left = (monotonic() - self._began) * (total - done) / done
+            self._report(f"{done:,} of {total:,} rounds ({done / total:.0%}), about {format_duration(left)} left")
+
+    @contextmanager
+    def reporting(self) -> Iterator[None]:
+        """Report at intervals while the block runs."""
+        ended = Event()
+
+        def repeat() -> None:
+            while not ended.wait(INTERVAL_S):
+                self.report()
+
+        thread = Thread(target=repeat, name="fedsim-progress", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            ended.set()
+            thread.join()
+
+
+def _count_rounds(folder: Path) -> int:
+    with suppress(OSError):
+        return max(0, (folder / "rounds.csv").read_bytes().count(b"\n") - 1)
+    return 0

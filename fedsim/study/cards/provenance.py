@@ -1,0 +1,141 @@
+"""Identify a card's run by its protocol and its data, and describe a finished run as a record."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import fields, is_dataclass, replace
+from hashlib import sha256
+from importlib.resources import files
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedsim.analysis.cards.records import RecordKey, RunRecord
+from fedsim.analysis.frames import load_runs
+from fedsim.analysis.run_result import RunResult
+from fedsim.analysis.run_set import get_global_model_metric
+from fedsim.core import ClientData
+from fedsim.core.config.serialization import serialize_config_value
+from fedsim.metrics.registry import MAIN_METRICS
+from fedsim.scenario import Scenario, replace_paths_with_hashes
+from fedsim.scenario.card import BYTES_SENT, BYTES_STORED, Card
+from fedsim.study.run_execution import PlannedRun, SequentialScenarioRunner
+from fedsim.study.stored_runs import UNHASHED_SECTIONS
+
+_SUMMARY_KEYS = (
+    *("run", "name", "strategy", "seed", "status", "rounds", "clients", "judged", "gave_up"),
+    *("scenario_hash", "schedule_hash", "params_sha256", "machine", "versions"),
+)
+_TIMES = ("round_s", "evaluate_s", "probe_s")
+_TRAFFIC = ("bytes_up", "bytes_down")
+_STORED = ("server state", "stored client state")
+
+
+def compute_dataset_sha256(data: Any) -> str:
+    """Return the SHA-256 of all named arrays in a dataset: features, targets and the partition.
+
+    >>> first, equal, longer = (compute_dataset_sha256([np.zeros(size)]) for size in (2, 2, 3))
+    >>> first == equal != longer
+    True
+    """
+    digest = sha256()
+
+    def walk(name: str, value: Any) -> None:
+        if isinstance(value, np.ndarray):
+            digest.update(f"{name} {value.dtype.str} {value.shape} ".encode())
+            digest.update(np.ascontiguousarray(value).tobytes())
+        elif is_dataclass(value) and not isinstance(value, type):
+            for field in fields(value):
+                item = getattr(value, field.name)
+                # A field that a later release adds must not change the hash.
+                if type(item) is not type(field.default) or item != field.default:
+                    walk(f"{name}.{field.name}", item)
+        elif isinstance(value, Mapping):
+            for key in sorted(value, key=str):
+                walk(f"{name}.{key}", value[key])
+        elif isinstance(value, list | tuple):
+            for index, item in enumerate(value):
+                walk(f"{name}.{index}", item)
+        elif isinstance(value, str | int | float | None):
+            digest.update(f"{name} {value!r} ".encode())
+
+    walk("", data)
+    return digest.hexdigest()
+
+
+class DataHashes:
+    """The hashes of datasets, each of which is loaded once per seed."""
+
+    def __init__(self) -> None:
+        self._known: dict[tuple[str, int], str] = {}
+
+    def compute(self, scenario: Scenario, seed: int) -> str:
+        """Return the hash of a scenario's examples and their split."""
+        key = repr(scenario.data), seed
+        if key not in self._known:
+            self._known[key] = compute_dataset_sha256(scenario.data.load(seed, scenario.folder))
+        return self._known[key]
+
+
+def hash_protocol(run: PlannedRun) -> str:
+    """Hash what a run trains and measures, but not where it runs or which copy of the data it reads."""
+    settings = serialize_config_value(run.scenario, later=False)
+    # The code of the built-in cards belongs to the commit, as the rest of fedsim does.
+    builtin = Path(str(files("fedsim.cards"))).resolve()
+    inputs = [file for file in run.inputs if not Path(file.path).resolve().is_relative_to(builtin)]
+    # The datasets with an order are read into memory, so their hash covers all that their files hold.
+    if hasattr(run.scenario.data, "order") and ":" not in run.scenario.data.dataset:
+        inputs = [file for file in inputs if file.key not in (("data", "path"), ("data", "dataset"))]
+        settings["data"].pop("path", None)
+    replace_paths_with_hashes(settings, inputs)
+    settings |= {"engine": run.scenario.engine.nodes, "checkpoint": None}
+    kept = {key: value for key, value in settings.items() if key not in UNHASHED_SECTIONS and value is not None}
+    return sha256(json.dumps(kept, sort_keys=True).encode()).hexdigest()
+
+
+def describe_run(
+    card: Card, run: PlannedRun, key: RecordKey, result: RunResult, commit: str, loader: SequentialScenarioRunner
+) -> RunRecord:
+    """Return the record of a run that has finished or diverged in its folder."""
+    shown = {*MAIN_METRICS, *card.metrics, result.main_personalization_metric or ""}
+    shown |= {section.metric for section in (card.target, card.tune) if section is not None and section.metric}
+    shown |= {name for metric in shown for name in (f"{metric}.this", get_global_model_metric(metric))}
+    frame = load_runs([result], [*shown, *_TIMES, *_TRAFFIC]).sort_values("round")
+    curves = {str(name): (rows["round"].tolist(), rows["value"].tolist()) for name, rows in frame.groupby("metric")}
+    totals = {}
+    if run.trial is None and BYTES_SENT in card.columns:
+        totals[BYTES_SENT] = sum(sum(curves[name][1]) for name in _TRAFFIC if name in curves)
+    if run.trial is None and BYTES_STORED in card.columns:
+        totals[BYTES_STORED] = _count_stored_bytes(run, loader.load_data(run.scenario, run.inputs))
+    summary = {name: result.summary[name] for name in _SUMMARY_KEYS if name in result.summary}
+    summary["final"] = {name: value for name, value in result.final.items() if name in shown}
+    setting, entry, protocol, data = key
+    return RunRecord(
+        setting=setting,
+        entry=entry,
+        seed=run.scenario.seed,
+        trial=run.trial,
+        protocol=protocol,
+        data=data,
+        commit=commit,
+        kernel=str(result.summary.get("engine", {}).get("training", "")),
+        seconds=round(sum(sum(curves[name][1]) for name in _TIMES if name in curves), 2),
+        status=result.status,
+        exit_code=result.exit_code,
+        totals=totals,
+        summary=summary,
+        curves={name: curve for name, curve in curves.items() if name in shown},
+    )
+
+
+def _count_stored_bytes(run: PlannedRun, data: ClientData) -> int:
+    """Return what the server and the clients keep between rounds, as `fedsim plan` counts it."""
+    from fedsim.engine.experiment import build_experiment
+    from fedsim.study.resource_estimates import estimate_cohort_sizes, list_memory_and_disk_needs
+
+    # The probe stores updates for every strategy.
+    experiment = build_experiment(replace(run.scenario, probe=None), data, run.inputs)
+    needs = list_memory_and_disk_needs(experiment, estimate_cohort_sizes(experiment))
+    return sum(need.nbytes for need in needs if need.name in _STORED)

@@ -1,0 +1,192 @@
+"""Cards with settings and tuning: their parts and records, and the methods that `--add` adds."""
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from fedsim.cli import main
+from fedsim.study.cards.progress import Progress
+from fedsim.study.reproduce import reproduce
+
+pytestmark = pytest.mark.slow
+
+CARD = """\
+name: tiny
+seed: 1
+rounds: 4
+data: {dataset: npz, path: data.npz, order: content, clients: 4}
+model: {name: linear}
+client: {local_steps: 2, batch_size: 8}
+compare: [{name: plain, strategy: fedavg}, {name: stale, strategy: fedstale}]
+across:
+  rate:
+    - {name: often, participation: {kind: bernoulli, probabilities: 0.9}}
+    - {name: seldom, participation: {kind: bernoulli, probabilities: 0.5}}
+evaluate: {every: 2}
+probe: {every: 4, draws: 4, family: [fedavg]}
+card:
+  title: Two rates
+  source: {paper: none}
+  seeds: 2
+  last: 2
+  target: {metric: test_accuracy, value: 0.6}
+  tune:
+    grid: {client.lr: [0.0001, 1]}
+    entries: {stale: {client.lr: [0.1], strategy.beta: [0.2, 0.8]}}
+  columns: [test_accuracy, rounds_to_target, bytes_sent, bytes_stored, probe_variance]
+  claims: [{says: sooner, metric: rounds_to_target, of: plain, below: stale}]
+  published:
+    - {of: plain, setting: often, value: 0.9, tolerance: 0.1, where: here}
+    - {of: plain, setting: seldom, value: 0.1, tolerance: 0.1, where: here}
+  hours: {full: 0.01, quick: 0.01}
+  quick: {rounds: 2}
+"""
+RULES = """\
+from dataclasses import dataclass
+from fedsim.strategies.fedavg import FedAvg
+
+@dataclass(frozen=True, kw_only=True)
+class Mine(FedAvg):
+    pass
+
+@dataclass(frozen=True, kw_only=True)
+class Broken(FedAvg):
+    def step(self, *arguments, **options):
+        return 1 / 0
+"""
+ONE_CELL = ["plain", "often"]
+
+
+def write_data(path, shuffle=0, flip=0):
+    x = np.random.default_rng(shuffle).permutation(np.random.default_rng(0).normal(size=(120, 3)))
+    test = np.random.default_rng(1).normal(size=(50, 3))
+    np.savez(path, x=x, y=(x[:, 0] > 0) + 0, x_test=test, y_test=(test[:, 0] > 0) ^ flip)
+
+
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory):
+    """A folder with the card and its shipped results, and the result of running it at once."""
+    folder = tmp_path_factory.mktemp("card")
+    (folder / "tiny.yaml").write_text(CARD)
+    (folder / "mine.py").write_text(RULES)
+    write_data(folder / "data.npz")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("fedsim.study.reproduce.write_results", lambda *_: None)
+        patch.setattr("fedsim.analysis.cards.result.PaperReproductionResult.panels", [])
+        out = tmp_path_factory.mktemp("runs") / "out"
+        yield folder, reproduce(str(folder / "tiny.yaml"), out=out, record=folder / "results/tiny.jsonl", parallel=1)
+
+
+@pytest.fixture
+def shipped(whole, tmp_path, monkeypatch):
+    shutil.copytree(whole[0], tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    return whole[1]
+
+
+def run(*overrides, **options):
+    messages = []
+    return reproduce("tiny.yaml", overrides, parallel=1, on_progress=messages.append, **options), "\n".join(messages)
+
+
+def list_trained():
+    return sorted(path.parent.name.partition("-")[0] for path in Path("runs").rglob("summary.json"))
+
+
+def test_result_has_every_trial_and_seed_with_its_origin(shipped):
+    saved = json.loads((shipped.folder / "card.json").read_text())
+    assert len(saved["runs"]) == 16
+    assert all(run["kernel"] and run["version"] and len(run["data"]) == 64 for run in saved["runs"])
+    assert {run["seed"] for run in saved["runs"] if run["trial"]} == {100_001}
+    tried = saved["settings"]["seldom"]["tuning"]["tried"]
+    assert [trial["edges"] for trial in tried if trial["picked"]] == [["client.lr"], ["strategy.beta"]]
+    assert [number["verdict"] for number in saved["published"]] == ["met", "missed"]
+    stored = {run["entry"]: run["totals"]["bytes_stored"] for run in saved["runs"] if not run["trial"]}
+    assert stored["stale"] >= stored["plain"] + 4 * 8 * 4  # Four clients keep eight numbers in float32.
+    assert "–" not in shipped.summary_tables[0].rows[1]
+
+
+def test_parts_merge_into_the_whole_without_their_folders(shipped):
+    first, _ = run(only=[*ONE_CELL, "seed=2"], record="parts.jsonl")
+    assert list_trained() == ["plain"] * 3
+    assert first.not_run["plain, often"] == [1]
+    assert [number["verdict"] for number in first.published_values] == ["incomplete", "not run"]
+    assert {claim.difference.count for claim in first.claim_results} == {0}
+    shutil.rmtree("runs")
+    merged, _ = run(record="parts.jsonl")
+    assert len(list_trained()) == 13
+    assert merged.tables == shipped.tables
+
+
+def test_added_copy_of_a_baseline_gets_its_row_and_nothing_else_is_trained(shipped, capsys):
+    write_data("copy.npz", shuffle=1)
+    command = "reproduce tiny.yaml --add ./mine.py:Mine --only often --set data.path=copy.npz --parallel 1"
+    assert main(command.split()) == 0
+    assert list_trained() == ["mine"] * 4
+    tables = json.loads(Path("runs/cards/tiny/card.json").read_text())["tables"]
+    plain, stale, mine = next(table["rows"] for table in tables if table["metric"] == "summary")
+    assert (tuple(plain), tuple(stale)) == shipped.summary_tables[0].rows
+    assert [mine[1], *mine[3:]] == [plain[1], *plain[3:]]
+    printed = capsys.readouterr()
+    assert "Mine & " in printed.out
+    assert printed.err.index("expected time") < printed.err.index(" left")
+
+
+def test_another_protocol_trains_the_baselines_again(shipped):
+    _, messages = run(add=["mifa"], only=ONE_CELL, quick=True)
+    assert "protocol" in messages
+    assert list_trained() == ["plain"] * 4
+
+
+def test_other_test_labels_change_no_tuned_setting_and_are_not_quoted(shipped):
+    write_data("data.npz", flip=1)
+    result, messages = run(add=["mifa"], only=["plain", "stale", "often"])
+    assert "hash" in messages
+    assert len(list_trained()) == 8
+    assert result.comparison.tuning.as_json() == shipped.comparison.tuning.as_json()
+    assert result.published_values[0]["mean"] == pytest.approx(1 - shipped.published_values[0]["mean"])
+
+
+def test_diverged_runs_are_recorded_and_reported(shipped):
+    options = {"add": ["fedavg:server_lr=1e38:client.lr=1000"], "only": ["often"], "record": "mine.jsonl"}
+    result, _ = run(**options)
+    assert result.summary_tables[0].rows[2][-1] == "2 diverged"
+    shutil.rmtree("runs")
+    assert run(**options)[0].tables == result.tables
+    assert not list_trained()
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ("--add ./mine.py:Broken", "ZeroDivisionError"),
+        ("--add ./mine.py:Absent", "--add Absent"),
+        ("--add fedavgg", "--add fedavgg"),
+        ("--add fedau --tune cutoff=5,50", "--tune"),
+        ("--add fedau --tune cutof=5", "cutoff"),
+        ("--add fedau --tune beta=0.5", "beta"),
+        ("--tune client.lr=1", "--add"),
+        ("--only seed=9", "--only"),
+        ("--record tiny.yaml", "tiny.yaml:1"),
+        ("--set card.claims.0.setting=never", "card.claims.0.setting"),
+        ("--set card.oracles=[sage]", "card.oracles.0"),
+    ],
+)
+def test_mistakes_are_rejected_before_the_study_starts(shipped, capsys, options, named):
+    assert main(["reproduce", "tiny.yaml", *options.split()]) == 2
+    assert named in capsys.readouterr().err
+    assert not Path("runs").exists()
+
+
+def test_progress_counts_only_the_rounds_of_this_call(tmp_path):
+    messages = []
+    progress = Progress(messages.append, 100)
+    (tmp_path / "rounds.csv").write_text("\n" * 21)
+    progress.add(tmp_path, 50, resumes=True)
+    (tmp_path / "rounds.csv").write_text("\n" * 31)
+    progress.report()
+    progress.finish(tmp_path)
+    assert [text.split()[:3] for text in messages] == [["10", "of", "80"], ["30", "of", "80"]]
