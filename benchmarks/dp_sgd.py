@@ -15,7 +15,7 @@ import time
 import warnings
 from collections.abc import Callable
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, product
 from pathlib import Path
 
 import numpy as np
@@ -28,7 +28,8 @@ from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.scenario import from_dict
 
 MODELS = {"MLP 784-200-200-10": {"name": "mlp", "hidden": [200, 200]}, "LeNet-5": {"name": "lenet"}}
-EXAMPLES, CLIP, NOISE, LR = 1280, 1.0, 1.1, 0.05
+EXAMPLES, CLIP, NOISE, LR = 4096, 1.0, 1.1, 0.05
+STEPS_BY_BATCH_SIZE = {64: 20, 1024: 3}
 
 
 def build(folder: Path, model: dict[str, object], batch_size: int, steps: int) -> Experiment:
@@ -99,9 +100,7 @@ def measure_peak_bytes(train: Callable[[], object]) -> int:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--batch-size", type=int, default=64)
-    parser.add_argument("--steps", type=int, default=20)
-    parser.add_argument("--repeats", type=int, default=5)
+    parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     options = parser.parse_args()
     warnings.simplefilter("ignore")
@@ -111,19 +110,19 @@ def main() -> None:
         "Opacus, ghost clipping": partial(prepare_opacus, "ghost"),
     }
     rows = []
-    for title, model in MODELS.items():
+    for (title, model), (batch_size, steps) in product(MODELS.items(), STEPS_BY_BATCH_SIZE.items()):
         with tempfile.TemporaryDirectory() as folder:
-            experiment = build(Path(folder), model, options.batch_size, options.steps)
-        rows.append([title])
+            experiment = build(Path(folder), model, batch_size, steps)
+        rows.append([title, f"{batch_size:,}"])
         for prepare in contestants.values():
             train, seconds = prepare(experiment), []
             for _ in range(options.repeats + 1):
                 start = time.process_time()
                 train()
                 seconds.append(time.process_time() - start)
-            step_ms = 1e3 * np.median(seconds[1:]) / options.steps
+            step_ms = 1e3 * np.median(seconds[1:]) / steps
             rows[-1].append(f"{step_ms:.1f} ms, {measure_peak_bytes(train) / 1e6:.1f} MB")
-    publish("DP-SGD", table(["Model", *contestants], rows), options.save)
+    publish("DP-SGD", table(["Model", "Batch", *contestants], rows), options.save)
 
 
 if __name__ == "__main__":

@@ -150,7 +150,8 @@ class TrainingStep(Prediction, Protocol):
     def sum_clipped_gradients(self, bound: float) -> Tensor:
         """Return the sum (d,) of `per_example_gradients`, each clipped to the norm `bound`, or 0 if it is not finite.
 
-        For the built-in linear and convolutional models, this costs little more than one gradient.
+        For the built-in linear and convolutional models, this costs little more than one gradient. The sum is formed in
+        chunks, so its memory does not grow with the batch.
         """
 
     def read_examples(self, positions: Any) -> tuple[Tensor, Tensor]:
@@ -171,6 +172,9 @@ class TrainingStep(Prediction, Protocol):
         With `per_step=False` it is the same in all steps of a round, and with `per_round=False` in all steps of the
         run. The global generators of PyTorch, NumPy and Python are seeded for each client and step too.
         """
+
+    def draw_normal(self, size: int, purpose: str = "") -> Tensor:
+        """Return standard normal float32 values, keyed like `generator`. A GPU draws its own, unlike the CPU's."""
 
     def report(self, name: str, value: Any) -> None:
         """Add an array to the client's sum called `name`, which `after_training` gets in `trained.reports`.

@@ -45,8 +45,7 @@ class DpSgd(ClientSidePrivacy):
         sigma = self.get_noise(step.client)
         total = step.sum_clipped_gradients(self.clip)
         if sigma:
-            z = step.generator("noise").standard_normal(len(total), np.float32)
-            total.add_(total.new_tensor(z), alpha=sigma * self.clip)
+            total.add_(step.draw_normal(len(total), "noise"), alpha=sigma * self.clip)
         return total.div_(min(step.batch_size, step.num_examples))
 
     def describe_training(self, num_examples: Ids, work: LocalTrainingConfig) -> tuple[Mechanisms, Ids]:

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from fedsim.core import ClientHooks
+from fedsim.core import ClientHooks, TrainingAdjustments
 
 
 class Classifier(nn.Module):
@@ -65,6 +65,10 @@ class Writing(Dense):
         return super().forward(x + self.total + self.table((x[:, 0] > 0).long()))
 
 
+def wide(input_shape, num_classes):
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 3300), nn.LayerNorm(3300), nn.Tanh(), nn.Linear(3300, num_classes))
+
+
 class Convolution(nn.Module):
     def __init__(self):
         super().__init__()
@@ -119,6 +123,32 @@ class Masking(ClientHooks):
 
     def mask_parameters(self, setup, round, clients):
         return np.arange(setup.layout.size) > clients[:, None]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Remembering(ClientHooks):
+    """Lets NaN reach everything that fedsim checks of a hook."""
+
+    privacy_kinds = ("local", "central")
+
+    def declare_state(self, setup):
+        return {"size": np.zeros(1, np.float32)}
+
+    def before_training(self, inputs):
+        return TrainingAdjustments(shift=0 * inputs.stored["size"])
+
+    def adjust_batch(self, step, x, y):
+        return x * x, y
+
+    def adjust_loss(self, step, loss):
+        step.report("size", 0 * step.x.square().sum())
+        return loss + 0 * step.x.square().sum()
+
+    def adjust_gradient(self, step, gradient):
+        return gradient + 0 * step.x.square().sum()
+
+    def after_training(self, inputs, trained):
+        return {"size": trained.reports["size"][:, None]}
 
 
 @dataclass(frozen=True, kw_only=True)

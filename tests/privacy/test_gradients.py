@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 
+from fedsim.clients.kernels.step_hooks import clipped_gradients
 from fedsim.clients.kernels.step_hooks import step as hook_step
 from fedsim.privacy.accountant import compute_epsilon
 from fedsim.privacy.dp_sgd import DpSgd
@@ -37,7 +38,10 @@ def sum_clipped(experiment, params, **options):
 def test_clipped_gradients_equal_those_of_opacus(tmp_path, monkeypatch, name):
     recorded = json.loads(RECORD.read_text())[name]
     if name in ("mlp", "cnn"):
-        monkeypatch.delattr(hook_step.Step, "per_example_gradients")
+        monkeypatch.delattr(hook_step.Step, "_sum_clipped_by_example")
+    # Three and four examples take two chunks.
+    monkeypatch.setattr(clipped_gradients, "MAX_CHUNK", 2)
+    monkeypatch.setattr(clipped_gradients, "MAX_CONVOLUTION_CHUNK", 2)
     problem = build(tmp_path, *MODELS[name])
     sums = [sum_clipped(*problem, clip=recorded["clip"], count=count) for count in range(1, EXAMPLES + 1)]
     np.testing.assert_allclose(np.diff(sums, axis=0, prepend=0), recorded["gradients"], atol=1e-5)

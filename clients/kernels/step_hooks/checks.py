@@ -83,7 +83,9 @@ class HookMethod:
         if not is_finite(value) and (given is None or is_finite(given)):
             raise self.reject(f"returned {what} with NaN or infinity", PluginNonFiniteError)
 
-    def check_batch(self, returned: Any, x: Tensor, y: Tensor, num_classes: int) -> tuple[Tensor, Tensor]:
+    def check_batch(
+        self, returned: Any, x: Tensor, y: Tensor, num_classes: int, *, must_be_finite: bool
+    ) -> tuple[Tensor, Tensor]:
         """Return a batch that can replace (x, y). Only its length may differ."""
         if not isinstance(returned, tuple | list) or len(returned) != 2:
             raise self.reject(f"must return a pair (x, y), but returned a {type(returned).__name__}")
@@ -92,7 +94,7 @@ class HookMethod:
             self.check_tensor(what, new, (count, *old.shape[1:]), old.device)
             if new.dtype != old.dtype:
                 raise self.reject(f"must return {what} as {old.dtype}, but returned {new.dtype}")
-            if new.is_floating_point():
+            if must_be_finite and new.is_floating_point():
                 self.check_finite(what, new)
         x, y = returned
         if num_classes and count and y.ndim == 1:

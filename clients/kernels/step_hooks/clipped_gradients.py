@@ -3,12 +3,15 @@
 In a model that never mixes examples, one backward pass gives the gradient g of each example's loss at each layer's
 output. With the layer's input a, the example's gradient of a linear weight is g a^T, whose norm is |g| |a| (Goodfellow,
 arXiv 1510.01799). So those gradients are never formed. A convolution's are, because they are small.
+
+A batch is clipped and added in chunks, so that the memory does not grow with it. The chunks' sizes set the rounding.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -17,6 +20,24 @@ from torch import Tensor, nn
 from fedsim.models.modules.building import list_trainable_parameters
 
 Layer = nn.Linear | nn.Conv2d
+MAX_CHUNK = 256
+MAX_CONVOLUTION_CHUNK = 32
+MAX_CHUNK_GRADIENT_VALUES = 1 << 22
+GPU_CHUNK_FACTOR = 8
+"""A CPU is fastest if a chunk fits in its cache, and a GPU if there are few calls."""
+
+
+def split_into_chunks(count: int, layers: list[Layer], num_parameters: int, device: torch.device) -> list[slice]:
+    """Split a batch evenly, for `sum_clipped_by_layer`, or for `sum_clipped_rows` if there are no `layers`."""
+    most: float = MAX_CHUNK
+    if not layers:
+        most = min(most, MAX_CHUNK_GRADIENT_VALUES / num_parameters)
+    elif any(isinstance(layer, nn.Conv2d) for layer in layers):
+        most = MAX_CONVOLUTION_CHUNK
+    if device.type != "cpu":
+        most *= GPU_CHUNK_FACTOR
+    chunks = -(-count // max(1, int(most)))
+    return [slice(*ends) for ends in pairwise(count * k // chunks for k in range(chunks + 1))]
 
 
 def sum_clipped_rows(rows: Tensor, bound: float) -> Tensor:
@@ -46,9 +67,12 @@ def _is_plain_convolution(layer: nn.Module) -> bool:
 
 
 def sum_clipped_by_layer(
-    layers: list[Layer], compute_losses: Callable[[], Tensor], bound: float
-) -> tuple[Tensor, Tensor] | None:
-    """Return the mean loss and the flat sum, or None unless every layer runs once, on one row for each example."""
+    layers: list[Layer], compute_losses: Callable[[], Tensor], bound: float, total: Tensor
+) -> Tensor | None:
+    """Add the sum to the flat `total`, and return the examples' losses.
+
+    Return None unless every layer runs once, on one row for each example.
+    """
     calls: dict[nn.Module, list[tuple[Tensor, Tensor]]] = {layer: [] for layer in layers}
 
     def record(layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
@@ -58,19 +82,22 @@ def sum_clipped_by_layer(
         for layer in layers:
             stack.enter_context(layer.register_forward_hook(record))
         losses = compute_losses()
-        total = losses.sum()
+        loss = losses.sum()
     if not all(_ran_once_on_batch(layer, calls[layer], len(losses)) for layer in layers):
         return None
     inputs, outputs = zip(*(calls[layer][0] for layer in layers), strict=True)
-    gradients = torch.autograd.grad(total, outputs)
+    gradients = torch.autograd.grad(loss, outputs)
     terms = [term for parts in zip(layers, inputs, gradients, strict=True) for term in _factor_gradients(*parts)]
     norms = torch.stack([_compute_norms(left, right) for left, right in terms])
     factors = _compute_factors(torch.linalg.vector_norm(norms, dim=0), bound)
-    sums = []
-    for left, right in terms:
+    sizes = [weight.numel() for layer in layers for weight in layer.parameters()]
+    for (left, right), part in zip(terms, total.split_with_sizes(sizes), strict=True):
         rows = left.nan_to_num_(0.0, 0.0, 0.0)
-        sums.append(factors @ rows if right is None else (rows * factors[:, None]).T @ right.nan_to_num(0.0, 0.0, 0.0))
-    return losses.detach().mean(), torch.cat([part.reshape(-1) for part in sums])
+        if right is None:
+            part.add_(factors @ rows)
+        else:
+            part.add_(((rows * factors[:, None]).T @ right.nan_to_num(0.0, 0.0, 0.0)).view(-1))
+    return losses.detach()
 
 
 def _ran_once_on_batch(layer: Layer, calls: list[tuple[Tensor, Tensor]], size: int) -> bool:

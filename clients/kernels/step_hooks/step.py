@@ -15,10 +15,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedsim.clients.kernels.data_loading import as_readonly_tensor
 from fedsim.clients.kernels.stacked_parameters import make_gradients_writable
 from fedsim.clients.kernels.step_hooks.checks import HookMethod, is_finite
 from fedsim.clients.kernels.step_hooks.clipped_gradients import (
+    Layer,
     find_plain_layers,
+    split_into_chunks,
     sum_clipped_by_layer,
     sum_clipped_rows,
 )
@@ -76,15 +79,25 @@ class Step:
 
     def run_batch_hooks(self, methods: list[HookMethod]) -> None:
         """Replace the batch by what the hooks make of it."""
+        runner = self.lane.runner
         for method in methods:
             step = self.copy_with(method=method)
             returned = method.call(step, self.x, self.y)
-            self.x, self.y = method.check_batch(returned, self.x, self.y, self.lane.runner.data.num_classes)
+            # DP-SGD only selects examples, and a check of their values would wait for a GPU.
+            if not (method.is_built_in and method.hook.replaces_gradient):
+                returned = method.check_batch(
+                    returned,
+                    self.x,
+                    self.y,
+                    runner.data.num_classes,
+                    must_be_finite=not runner.work.tolerates_nonfinite,
+                )
+            self.x, self.y = returned
             self.known_positions = step.known_positions
 
     def compute_gradient(self, methods: list[HookMethod]) -> tuple[Tensor, Tensor]:
         """Return the task's loss, and the gradient of the adjusted loss after the gradient hooks `methods`."""
-        if methods and methods[0].hook.replaces_gradient and not self.lane.loss_hooks:
+        if methods and self.lane.replaces_gradient:
             return self._compute_replaced_gradient(methods)
         loss, gradient = self._differentiate_batch()
         return loss, self._run_gradient_hooks(methods, gradient, loss)
@@ -102,11 +115,12 @@ class Step:
         return loss, make_gradients_writable(gradients) if runner.is_custom else gradients
 
     def _compute_replaced_gradient(self, methods: list[HookMethod]) -> tuple[Tensor, Tensor]:
-        # Inside vmap, such a hook could only get per-example gradients, which need a single client.
-        self._get_single_row()
         step, model = self.copy_with(losses=[]), self.get_model()
         zeros = torch.zeros_like(model.read_params().detach())
         gradient = step._run_gradient_hooks(methods, zeros, None)
+        # What loss hooks report describes the whole batch.
+        if self.lane.loss_hooks and (self.lane.report_shapes or not step.losses):
+            return self._differentiate_batch()[0], gradient
         if step.losses or not len(self.x):
             return (*step.losses, zeros.new_zeros(()))[0], gradient
         with torch.no_grad():
@@ -117,7 +131,7 @@ class Step:
             given = self._zero_fixed_entries(gradient)
             returned = method.call(self.copy_with(method=method), given)
             gradient = method.check_tensor("the gradient", returned, given.shape, given.device).detach().to(given.dtype)
-            if self._checks_values:
+            if self._checks_values(method):
                 method.check_finite("a gradient", gradient, loss)
         return gradient
 
@@ -128,16 +142,19 @@ class Step:
             return params.new_zeros(()), torch.zeros_like(params)
         if work.accumulate == 1 or len(self.x) <= work.batch_size:
             return self._differentiate(model)
-        # As in `accumulate_gradients`, each part has its share of the unmasked targets.
-        weights = self.lane.runner.loss.compute_example_weights(self.y)
-        shares = weights / weights.sum().clamp(min=torch.finfo(weights.dtype).tiny)
-        loss = gradient = weights.new_zeros(())
+        shares = self._compute_example_shares()
+        loss = gradient = shares.new_zeros(())
         for first in range(0, len(self.x), work.batch_size):
             part = slice(first, first + work.batch_size)
             part_loss, part_gradient = self._select(part)._differentiate(model)
             loss = loss + shares[part].sum() * part_loss
             gradient = gradient + shares[part].sum() * part_gradient
         return loss, gradient
+
+    def _compute_example_shares(self) -> Tensor:
+        # As in `accumulate_gradients`, an example has its share of the unmasked targets.
+        weights = self.lane.runner.loss.compute_example_weights(self.y)
+        return weights / weights.sum().clamp(min=torch.finfo(weights.dtype).tiny)
 
     def _select(self, part: slice) -> Step:
         positions = None if self.known_positions is None else self.known_positions[part]
@@ -152,7 +169,7 @@ class Step:
     def _finish_pass(self, loss: Tensor, gradients: list[Tensor], reports: Reports) -> None:
         for name, value in reports.items():
             add_report(self.reports, name, value)
-        if self._checks_values and self.lane.loss_hooks and not all(map(is_finite, gradients)) and is_finite(loss):
+        if self._checks_values(*self.lane.loss_hooks) and not all(map(is_finite, gradients)) and is_finite(loss):
             raise self.lane.loss_hooks[-1].reject("returned a loss whose gradient is not finite", PluginNonFiniteError)
 
     def _compute_objective(self, model: StepModel) -> tuple[Tensor, tuple[Tensor, Tensor, Reports]]:
@@ -165,15 +182,20 @@ class Step:
             returned = method.check_tensor("the loss", method.call(step, loss), (), loss.device)
             if not returned.requires_grad:
                 raise method.reject("returned a loss without a gradient; remove `detach()`, `item()` or `no_grad()`")
-            if self._checks_values:
+            if self._checks_values(method):
                 method.check_finite("a loss", returned, loss)
             loss = returned
         return loss, (task_loss.detach(), loss.detach(), reports)
 
+    def _checks_values(self, *methods: HookMethod) -> bool:
+        if not self.lane.runs_user_code or self.is_vmapped or self.lane.runner.work.tolerates_nonfinite:
+            return False
+        # A check waits for a GPU. If a built-in hook diverges, the check of the update reports it.
+        return not all(method.is_built_in for method in methods)
+
     @property
-    def _checks_values(self) -> bool:
-        # If a built-in hook diverges, the check of the update reports it.
-        return self.lane.runs_user_code and not self.is_vmapped
+    def _uses_chunks(self) -> bool:
+        return self.lane.runner.work.rules.chunks_dp_sgd
 
     def _zero_fixed_entries(self, gradient: Tensor) -> Tensor:
         fixed = self.lane.fixed_entries
@@ -333,39 +355,79 @@ class Step:
         self._reject_in_loss_hook("per_example_gradients")
         # For all clients of a lane at once, they would not fit in memory.
         self._get_single_row()
-        runner, params = self.lane.runner, self.params
         if not len(self.x):
-            return params.new_zeros((0, len(params)))
-        if runner.can_vmap and len(self.x) > 1:
-            model = FunctionalModel(runner.module, runner.recorder, runner.layout, params, is_vmapped=True)
-            result = self.lane.try_vmap("examples", partial(self._differentiate_example, model), self.x, self.y)
-            if result is not None and is_finite(result):
-                return self._zero_fixed_entries(result)
+            return self.params.new_zeros((0, len(self.params)))
         with self.get_model().at(None) as alone:
-            step = self.copy_with(reports={})
-            rows = [step._select(slice(k, k + 1))._differentiate(alone)[1] for k in range(len(self.x))]
-        return self._zero_fixed_entries(torch.stack(rows))
+            return self._differentiate_examples(alone)[1]
 
     def sum_clipped_gradients(self, bound: float) -> Tensor:
         self._reject_in_loss_hook("sum_clipped_gradients")
         self._get_single_row()
+        if not len(self.x):
+            return torch.zeros_like(self.params)
+        total = self._sum_clipped_by_layer(bound)
+        return self._sum_clipped_by_example(bound) if total is None else total
+
+    def _sum_clipped_by_layer(self, bound: float) -> Tensor | None:
         lane, model = self.lane, self.get_model()
         is_plain = not lane.loss_hooks and lane.fixed_entries is None and isinstance(model, ModuleModel)
         # User code might mix a batch's examples, so only built-in models take the single pass.
         is_built_in = not lane.runner.is_custom and lane.runner.can_vmap
-        if is_plain and is_built_in and len(self.x) and (layers := find_plain_layers(lane.runner.module)):
+        if not is_plain or not is_built_in or not (layers := find_plain_layers(lane.runner.module)):
+            return None
 
-            def compute_losses() -> Tensor:
-                return lane.runner.loss.compute_per_example(model.predict(self.x).output, self.y)
+        def compute_losses(chunk: Step) -> Tensor:
+            return self.compute_example_losses(model.predict(chunk.x).output, chunk.y)
 
-            if (result := sum_clipped_by_layer(layers, compute_losses, bound)) is not None:
-                self.losses.append(result[0])
-                return result[1]
-        return sum_clipped_rows(self.per_example_gradients(), bound)
+        total = layers[0].weight.new_zeros(lane.runner.layout.size)
+        losses = []
+        for chunk in self._split_batch(layers):
+            chunk_losses = sum_clipped_by_layer(layers, partial(compute_losses, chunk), bound, total)
+            if chunk_losses is None:
+                return None
+            losses.append(chunk_losses)
+        self.losses.append(torch.cat(losses).mean())
+        return total
 
-    def _differentiate_example(self, model: StepModel, x: Tensor, y: Tensor) -> Tensor:
+    def _sum_clipped_by_example(self, bound: float) -> Tensor:
+        runner = self.lane.runner
+        total = torch.zeros_like(self.params)
+        losses = []
+        # One block serves all chunks, so that they do not repeat each other's dropout masks.
+        with self.get_model().at(None) as alone:
+            for chunk in self._split_batch([]):
+                chunk_losses, rows = chunk._differentiate_examples(alone)
+                total += sum_clipped_rows(rows, bound)
+                losses.append(chunk_losses)
+                del rows
+        # Buffers follow the data only in a pass over the whole batch, which then also gives the loss.
+        if self._uses_chunks and not runner.layout.buffers.num_writable_elements:
+            self.losses.append((torch.cat(losses) * self._compute_example_shares()).sum())
+        return total
+
+    def _split_batch(self, layers: list[Layer]) -> list[Step]:
+        if not self._uses_chunks:
+            return [self]
+        parts = split_into_chunks(len(self.x), layers, self.lane.runner.layout.size, self.x.device)
+        return [self._select(part) for part in parts]
+
+    def _differentiate_examples(self, alone: StepModel) -> tuple[Tensor, Tensor]:
+        """Return each example's loss and gradient."""
+        runner, result = self.lane.runner, None
+        if runner.can_vmap and len(self.x) > 1:
+            model = FunctionalModel(runner.module, runner.recorder, runner.layout, self.params, is_vmapped=True)
+            result = self.lane.try_vmap("examples", partial(self._differentiate_example, model), self.x, self.y)
+        # Only the loop can name the hook that has returned NaN.
+        must_be_finite = self._checks_values(*self.lane.loss_hooks) or not self._uses_chunks
+        if result is None or (must_be_finite and not is_finite(result[1])):
+            step = self.copy_with(reports={})
+            pairs = [step._select(slice(k, k + 1))._differentiate(alone) for k in range(len(self.x))]
+            result = [torch.stack(tensors) for tensors in zip(*pairs, strict=True)]
+        return result[0], self._zero_fixed_entries(result[1])
+
+    def _differentiate_example(self, model: StepModel, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         step = self.copy_with(x=x[None], y=y[None], known_positions=None, reports={}, is_vmapped=True)
-        return step._differentiate(model)[1]
+        return step._differentiate(model)
 
     def _reject_in_loss_hook(self, name: str) -> None:
         if self.prediction is not None:
@@ -406,9 +468,17 @@ class Step:
             return rng.create_generator(self._method.inputs.setup.seed, name, self.client)
         return rng.create_generator(self.lane.runner.seed, name, self.client, self.round, self.number * per_step)
 
+    def draw_normal(self, size: int, purpose: str = "") -> Tensor:
+        generator, device = self.generator(purpose), self.x.device
+        if device.type == "cpu" or not self._uses_chunks:
+            return as_readonly_tensor(generator.standard_normal(size, np.float32), device)
+        seeded = torch.Generator(device).manual_seed(int(generator.integers(2**63)))
+        return torch.randn(size, generator=seeded, dtype=torch.float32, device=device)
+
     def report(self, name: str, value: Any) -> None:
         tensor = torch.as_tensor(value, device=self.x.device).detach().to(torch.float64, copy=True)
-        if not self.is_vmapped and not is_finite(tensor) and is_finite(self.params):
+        is_checked = not self.is_vmapped and not self.lane.runner.work.tolerates_nonfinite
+        if is_checked and not is_finite(tensor) and is_finite(self.params):
             raise self._method.reject(f"reported {name!r} with NaN or infinity", PluginNonFiniteError)
         if self.lane.report_shapes.setdefault(name, tensor.shape) != tensor.shape:
             shapes = f"{tuple(self.lane.report_shapes[name])} and {tuple(tensor.shape)}"

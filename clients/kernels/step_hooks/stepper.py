@@ -110,7 +110,7 @@ class HookedStepper:
             return self._step_in_turn(stacked, update)
         by_size = defaultdict(list)
         for k, step in enumerate(self._steps):
-            by_size[len(step.x)].append(k)
+            by_size[0 if self._hooks.replaces_gradient else len(step.x)].append(k)
         with torch.inference_mode(mode=False):
             params = torch.cat([weight.reshape(count, -1) for weight in stacked.weights], dim=1)
             parts = [self._differentiate(stacked, params, group) for group in by_size.values()]
@@ -157,7 +157,7 @@ class HookedStepper:
 
     def _differentiate_together(self, params: Tensor, group: list[int]) -> tuple[Tensor, Tensor] | None:
         hooks, steps = self._hooks, [self._steps[k] for k in group]
-        if not self._may_vmap or len(group) < MIN_VMAP_CLIENTS or not len(steps[0].x):
+        if not self._may_vmap or hooks.replaces_gradient or len(group) < MIN_VMAP_CLIENTS or not len(steps[0].x):
             return None
         runner = hooks.runner
 
