@@ -11,6 +11,7 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ClientHooks, LocalTrainingConfig
 from fedsim.core.config.catalog import create_lazy_catalog
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.contracts import Ids
 from fedsim.privacy.noise import MAX_NOISE, MIN_NOISE
@@ -39,6 +40,9 @@ class Privacy(ClientHooks):
     delta: Annotated[float, Gt(0), Lt(1)] | None = None
     """The delta of (epsilon, delta) differential privacy. If it is set, the run reports each client's epsilon, and
     rejects whatever could make that epsilon false."""
+    accountant: Literal["rdp", "pld"] = field(default="rdp", metadata=ADDED_LATER)
+    """How epsilon is bounded: with Renyi divergences, or more tightly with privacy loss distributions. `pld` needs
+    `pip install 'fedsim-lab[privacy]'`."""
 
     @property
     def zeroes_nonfinite_updates(self) -> bool:
@@ -48,6 +52,14 @@ class Privacy(ClientHooks):
     def create_client_hooks(self) -> tuple[Self]:
         """Return the hook of this kind."""
         return (self,)
+
+    def apply_accountant(self, mechanisms: Mechanisms, planned_uses: tuple[int, ...] = ()) -> Mechanisms:
+        """Return the mechanisms with the bounds of `accountant`."""
+        if self.accountant == "rdp":
+            return mechanisms
+        from fedsim.privacy.pld import PldMechanisms
+
+        return PldMechanisms(mechanisms.rates, mechanisms.multipliers, mechanisms.sampling, planned_uses)
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that conflict."""
@@ -69,6 +81,8 @@ class ClientSidePrivacy(Privacy):
     extended keeps its noise."""
     noise_by_client: tuple[float, ...] = field(default=(), compare=False, repr=False, metadata={"internal": True})
     """The result of `noise: auto`."""
+    planned_uses: tuple[int, ...] = field(default=(), compare=False, repr=False, metadata={"internal": True})
+    """The runs of each client's mechanism for which `noise: auto` has planned."""
 
     def get_noise(self, client: int) -> float:
         """Return a client's noise multiplier."""
@@ -79,9 +93,10 @@ class ClientSidePrivacy(Privacy):
         raise NotImplementedError
 
     def describe_noisy_training(self, num_examples: Ids, work: LocalTrainingConfig) -> tuple[Mechanisms, Ids]:
-        """Like `describe_training`, with each client's own sigma."""
+        """Like `describe_training`, with each client's own sigma and the chosen accountant."""
         mechanisms, uses = self.describe_training(num_examples, work)
-        return mechanisms.scale_noise(np.asarray(self.noise_by_client if self.noise == "auto" else self.noise)), uses
+        noisy = mechanisms.scale_noise(np.asarray(self.noise_by_client if self.noise == "auto" else self.noise))
+        return self.apply_accountant(noisy, self.planned_uses), uses
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that conflict."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 
@@ -18,9 +18,22 @@ def describe_guarantee(privacy: Mapping[str, Any]) -> dict[str, str]:
         "privacy": f"{privacy['kind']}, for {privacy['unit']}, at delta = {privacy['delta']:g}",
         "neighbors": str(privacy["neighbors"]),
     }
+    if "accountant" in privacy:
+        rows["accountant"] = "; ".join(privacy[key] for key in ("accountant", "accountant_note") if key in privacy)
     if privacy.get("not_covered"):
         rows["not covered"] = ", ".join(privacy["not_covered"])
     return rows
+
+
+def describe_units_of_epsilon(sections: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return a table's note on what the epsilons of some runs mean, if any has one."""
+    meanings = dict.fromkeys(
+        f"{describe_guarantee(privacy)['privacy']} ({privacy['neighbors']})"
+        for privacy in sections
+        if "epsilon" in privacy
+    )
+    start = "Epsilon" if len(meanings) == 1 else "The epsilons have different meanings"
+    return [f"{start}: {'; '.join(meanings)}."] if meanings else []
 
 
 def describe_epsilon_by_probability(privacy: Mapping[str, Any]) -> dict[str, str]:

@@ -32,10 +32,10 @@ class Mechanisms:
         """Return these mechanisms with more or less noise."""
         return replace(self, multipliers=self.multipliers * factors)
 
-    def coarsen(self) -> Mechanisms:
+    def coarsen(self, most: int = MAX_SAMPLED_MECHANISMS) -> Mechanisms:
         """Round the rates up and the multipliers down until few differ. Epsilon can only grow."""
         coarse, spacing = self, 2.0**-10
-        while coarse._count_sampled() > MAX_SAMPLED_MECHANISMS:
+        while coarse._count_sampled() > most:
             rates = _round_toward(self.rates.max(), self.rates, spacing)
             coarse = replace(
                 self, rates=rates, multipliers=_round_toward(self.multipliers.min(), self.multipliers, spacing)
@@ -81,13 +81,18 @@ class Mechanisms:
 
     def find_least_noise(self, uses: Ids, budget: float, delta: float) -> Vector:
         """Return the least factor on each client's noise with which `uses` runs stay within `budget`."""
+        cases, index = np.unique(np.column_stack([self.rates, self.multipliers, uses]), axis=0, return_inverse=True)
+        factors = [self._find_noise(rate, scale, count, budget, delta) for rate, scale, count in cases.tolist()]
+        return np.array(factors)[index.reshape(-1)]
+
+    def _find_noise(self, rate: float, multiplier: float, uses: float, budget: float, delta: float) -> float:
         from fedsim.privacy import accountant
 
-        cases, index = np.unique(np.column_stack([self.rates, self.multipliers, uses]), axis=0, return_inverse=True)
-        factors = [
-            accountant.find_least_noise(rate, scale, count, budget, delta) for rate, scale, count in cases.tolist()
-        ]
-        return np.array(factors)[index.reshape(-1)]
+        return accountant.find_least_noise(rate, multiplier, uses, budget, delta)
+
+    def describe_accountant(self, uses: Vector, delta: float) -> dict[str, str]:
+        """Return the entries of a run's summary that say how the epsilons were bounded."""
+        return {"accountant": "rdp"}
 
 
 def _round_toward(anchor: float, values: Vector, spacing: float) -> Vector:
@@ -138,6 +143,7 @@ class Ledger:
         tenths = np.array_split(np.argsort(p, kind="stable"), min(10, len(p)))
         return {
             **self.description,
+            **self.mechanisms.describe_accountant(spending["charges"] * self.uses, self.delta),
             "epsilon": float(epsilons.max()),
             "epsilon_mean": float(epsilons.mean()),
             "by_probability": {

@@ -6,8 +6,10 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core import Cohort, ParticipationProcess, Population, Rule, ScenarioError
+from fedsim.core import ClientData, Cohort, ParticipationProcess, Population, Rule, ScenarioError
 from fedsim.core.contracts import Vector
+from fedsim.data.reading.table_encoding import EncodedTable
+from fedsim.data.table import Table
 from fedsim.privacy.central import CentralPrivacy
 from fedsim.privacy.config import ClientSidePrivacy
 from fedsim.privacy.ledger import KnownCohortLedger, Ledger, Mechanisms, SecretCohortLedger
@@ -71,7 +73,19 @@ def _choose_count_noise(central: CentralPrivacy, process: ParticipationProcess) 
     return size / 20
 
 
-def build_ledger(scenario: Scenario, population: Population, process: ParticipationProcess) -> Ledger | None:
+def _list_table_values(scenario: Scenario, data: ClientData) -> list[str]:
+    """Name the values of a table that set the model's shape, although a single row may hold them."""
+    values = []
+    if isinstance(data, EncodedTable) and any(column.categories is not None for column in data.encodings):
+        values.append("data.features (categories)")
+    if isinstance(scenario.data, Table) and scenario.data.label is not None and data.num_classes:
+        values.append("data.label (classes)")
+    return values
+
+
+def build_ledger(
+    scenario: Scenario, population: Population, process: ParticipationProcess, data: ClientData
+) -> Ledger | None:
     """Return the ledger of a run that reports epsilon, or None."""
     privacy = scenario.effective_privacy
     if privacy is None or privacy.delta is None or explain_withheld_epsilon(scenario):
@@ -81,7 +95,7 @@ def build_ledger(scenario: Scenario, population: Population, process: Participat
         "delta": privacy.delta,
         "unit": privacy.unit,
         "neighbors": privacy.neighbors,
-        "not_covered": [key for key, _ in list_uncovered_uses(scenario)],
+        "not_covered": [key for key, _ in list_uncovered_uses(scenario)] + _list_table_values(scenario, data),
     }
     common: dict[str, Any] = {"delta": privacy.delta, "probabilities": process.probabilities}
     if isinstance(privacy, ClientSidePrivacy):
@@ -95,7 +109,7 @@ def build_ledger(scenario: Scenario, population: Population, process: Participat
     sampling = find_secret_sampling(scenario)
     description["amplified"] = sampling is not None
     if sampling is None or p is None:
-        mechanisms = Mechanisms(np.ones(len(uses)), multipliers)
+        mechanisms = privacy.apply_accountant(Mechanisms(np.ones(len(uses)), multipliers))
         weights = privacy.band_weights
         return KnownCohortLedger(
             mechanisms=mechanisms, uses=uses, description=description, band_weights=weights, **common
@@ -106,4 +120,5 @@ def build_ledger(scenario: Scenario, population: Population, process: Participat
     else:
         uses = uses * (p > 0)
         mechanisms = Mechanisms(np.where(p > 0, p, p.max() or 1.0), multipliers).coarsen()
+    mechanisms = privacy.apply_accountant(mechanisms)
     return SecretCohortLedger(mechanisms=mechanisms, uses=uses, description=description, **common)

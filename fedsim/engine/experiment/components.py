@@ -203,7 +203,7 @@ class Experiment:
     @cached_property
     def privacy_ledger(self) -> Ledger | None:
         """The accounting of each client's epsilon, or None if the run reports none."""
-        return privacy.build_ledger(self.scenario, self.population, self.process)
+        return privacy.build_ledger(self.scenario, self.population, self.process, self.data)
 
     def list_used_features_and_metrics(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
         """Return the optional features that a run uses and the extra metrics that it reports, without training.

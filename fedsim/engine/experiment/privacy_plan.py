@@ -34,12 +34,14 @@ def apply_budget(experiment: Experiment) -> Experiment:
         mechanisms, uses = privacy.describe_training(sizes, scenario.client)
         # A client that the schedule leaves out can afford one training, in case the run is extended.
         planned = np.maximum(_count_trainings(experiment, privacy.planned_rounds or scenario.rounds), 1)
-        noises = mechanisms.find_least_noise(planned * uses, privacy.budget, privacy.delta)
+        noises = privacy.apply_accountant(mechanisms).find_least_noise(planned * uses, privacy.budget, privacy.delta)
         if noises.max() > MAX_NOISE:
             raise ScenarioError(
                 f"privacy.budget: no noise up to 1e6 reaches an epsilon of {privacy.budget:g}; raise it"
             )
-        privacy = replace(privacy, noise_by_client=tuple(noises.tolist()))
+        privacy = replace(
+            privacy, noise_by_client=tuple(noises.tolist()), planned_uses=tuple((planned * uses).tolist())
+        )
         experiment = replace(experiment, scenario=replace(scenario, privacy=privacy))
     assert privacy.budget is not None and privacy.delta is not None  # noqa: PT018
     mechanisms, uses = privacy.describe_noisy_training(sizes, scenario.client)
@@ -80,6 +82,7 @@ def check_model_is_private(experiment: Experiment) -> None:
     for path, message in check_epsilon_is_valid(vars(scenario)):
         raise ScenarioError(f"{'.'.join(path)}: {message}")
     _ = experiment.aggregation_steps  # This rejects a default `count_noise` that is too small.
+    _ = experiment.privacy_ledger  # This rejects an accountant that is not installed.
     trainer, is_frozen = experiment.trainer, scenario.model.buffer_mode == "frozen"
     for name, layer in trainer.module.named_modules() if privacy.kind == "dp_sgd" else ():
         if isinstance(layer, _BatchNorm) and not (is_frozen and layer.track_running_stats):
