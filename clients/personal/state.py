@@ -13,6 +13,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.contracts import Parameters
 from fedsim.core.parameter_roles import ParameterRoles
 from fedsim.core.personalization import PersonalMethod
+from fedsim.privacy.clipping import compute_norms
 
 PERSONAL_STATE = "personal"
 """The name of the store that holds each client's personalization state."""
@@ -57,6 +58,15 @@ class PersonalStateLayout:
     def unpack(self, rows: Rows) -> dict[str, Rows]:
         """Split flat personalization states, one row per client, into views of their named parts."""
         return {name: rows[:, columns] for name, columns in self._columns.items()}
+
+    def restore_nonfinite_parts(self, rows: Rows, previous: Rows) -> Rows:
+        """Return the states with each client's parts that are not finite set back to their `previous` values."""
+        # Under DP-SGD, Ditto's model trains without noise, so it must not decide what happens to the private tensors.
+        parts = self.unpack(rows)
+        for name, old in self.unpack(previous).items():
+            if old.shape[1]:
+                parts[name] = np.where(np.isfinite(compute_norms(parts[name]))[:, None], parts[name], old)
+        return self.pack(parts, len(rows))
 
     def pack(self, parts: Mapping[str, Rows], count: int) -> Rows:
         """Concatenate the named parts of the clients' personalization states into one flat row per client.

@@ -282,13 +282,15 @@ class PersonalTrainer(Trainer, MultiPhaseTrainingKernel):
         )
         self.method.train(lane)
         result, parts = lane.finish()
-        states = self._state_layout.pack(parts, len(states))
+        trained = self._state_layout.pack(parts, len(states))
         # A sum is finite only if all its terms are, and it is faster to compute than a test of each term.
-        if not isfinite(view_array_as_tensor(states).sum()):
-            raise PluginNonFiniteError(
-                f"{self.method.method}: a client's personal parameters are not finite; lower the learning rate"
-            )
-        return replace(result, personal_state=states)
+        if not isfinite(view_array_as_tensor(trained).sum()):
+            if not self.work.tolerates_nonfinite:
+                raise PluginNonFiniteError(
+                    f"{self.method.method}: a client's personal parameters are not finite; lower the learning rate"
+                )
+            trained = self._state_layout.restore_nonfinite_parts(trained, states)
+        return replace(result, personal_state=trained)
 
     def _read_personal_states(self, clients: Ids) -> tuple[Rows, npt.NDArray[np.bool_]]:
         """Return each client's personalization state, such as its private layers, and a mask of those that stored one.

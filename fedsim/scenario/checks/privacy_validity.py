@@ -7,10 +7,13 @@ from dataclasses import is_dataclass
 from typing import Any
 
 from fedsim.core import ClientHooks, Strategy
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.personalization import PersonalMethod
 from fedsim.core.privacy_kinds import read_privacy_kinds
 from fedsim.models.lora import find_lora
+from fedsim.participation.distributions import LabelDirichlet
 from fedsim.privacy.config import Privacy
+from fedsim.privacy.pld import explain_missing_library
 from fedsim.scenario.checks.features import Key
 from fedsim.scenario.checks.needs import TAGS, walk_configs
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
@@ -50,6 +53,14 @@ def check_privacy_options(privacy: Any, client: Any, probe: Any) -> ProblemItera
         yield ("client", "carry_batches"), "does not apply to dp_sgd, which samples every batch anew; remove it"
 
 
+@register_check("privacy")
+def check_accountant_is_installed(privacy: Any) -> ProblemIterator:
+    """Reject `accountant: pld` without its library. A stored run can be opened without it."""
+    is_needed = privacy.accountant == "pld" and privacy.delta is not None and not is_loading_saved_scenario()
+    if is_needed and (problem := explain_missing_library()):
+        yield ("privacy", "accountant"), problem
+
+
 @register_check("privacy", for_each_strategy=True)
 def check_one_source_of_noise(privacy: Any, strategy: Any) -> ProblemIterator:
     """Reject the older keys of central privacy beside the section."""
@@ -73,6 +84,14 @@ def check_epsilon_is_valid(sections: Mapping[str, Any], *, per_strategy: bool = 
         for path, reason in find_invalid_parts(sections, privacy.kind):
             if path[0] == "strategy" or not per_strategy:
                 yield path, f"{reason}; {WITHOUT_DELTA}"
+        if not per_strategy and not is_loading_saved_scenario():
+            for path in _find_probabilities_from_labels(sections.get("participation")):
+                text = "label_dirichlet lets a client's labels decide when it replies, which the noise does not hide"
+                yield path, f"{text}; use another law or a list of probabilities; {WITHOUT_DELTA}"
+
+
+def _find_probabilities_from_labels(participation: Any) -> Iterator[Key]:
+    return (path for path, part in walk_configs(participation, ("participation",)) if isinstance(part, LabelDirichlet))
 
 
 def find_invalid_parts(sections: Mapping[str, Any], kind: str) -> ProblemIterator:
@@ -157,6 +176,8 @@ def list_uncovered_uses(scenario: Any) -> Iterator[tuple[str, str]]:
         yield "data.normalise", "computes each channel's mean and deviation from all clients' data"
     if getattr(scenario.data, "missing", None) == "impute":
         yield "data.missing", "fills empty cells with statistics of all clients' data"
+    for path in _find_probabilities_from_labels(scenario.participation):
+        yield ".".join(path), "chooses the cohorts from the clients' labels"
     if scenario.stop is not None and scenario.stop.metric is not None:
         yield "stop.metric", "chooses the last round from a metric"
     if scenario.server.examples is not None:
