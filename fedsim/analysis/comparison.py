@@ -405,7 +405,13 @@ class Comparison:
                     )
                     row["rounds_to_target_p_logrank"] = self.compute_log_rank_p_value(label)
             rows.append(row)
-        return pd.DataFrame(rows).set_index("strategy")
+        frame = pd.DataFrame(rows).set_index("strategy")
+        return frame[sorted(frame.columns, key=self._comes_last)]
+
+    def _comes_last(self, column: str) -> bool:
+        """Unless it was requested, epsilon follows all other columns, so that privacy does not move them."""
+        metric = "dp_epsilon_mean" if column.startswith("dp_epsilon_mean") else "dp_epsilon"
+        return column.startswith(metric) and metric not in self.extra_metrics
 
     def curves(self, metric: str, max_points: int = 100, band: str = "ci") -> dict[str, ConfidenceBand]:
         """Return each strategy's curve of `metric` as a mean over seeds with a confidence band.

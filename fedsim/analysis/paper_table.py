@@ -21,6 +21,7 @@ from fedsim.analysis.paired_statistics import (
 )
 from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.metrics.registry import format_unit, get_display_name
+from fedsim.privacy.description import describe_units_of_epsilon
 
 if TYPE_CHECKING:
     from fedsim.analysis.comparison import Comparison, ComparisonMetric
@@ -123,7 +124,8 @@ def format_comparison_as_csv(comparison: Comparison) -> str:
         if comparison.target is not None:
             row["rounds_to_target"] = "".join(_format_rounds_to_target(comparison, label))
         rows.append(row)
-    return escape_text_cells(pd.DataFrame(rows)).to_csv(index=False)
+    frame = pd.DataFrame(rows)
+    return escape_text_cells(frame[sorted(frame.columns, key=comparison._comes_last)]).to_csv(index=False)
 
 
 def find_significantly_best_strategy(comparison: Comparison, measure: ComparisonMetric) -> str | None:
@@ -188,7 +190,12 @@ def _format_header(comparison: Comparison, syntax: TableMarkupSyntax) -> list[st
                 syntax,
             )
         )
-    return cells
+    return _order_cells(comparison, cells)
+
+
+def _order_cells(comparison: Comparison, cells: list[str]) -> list[str]:
+    names = ["strategy", *(measure.name for measure in comparison.measures), "rounds_to_target"]
+    return [cells[k] for k in sorted(range(len(cells)), key=lambda k: comparison._comes_last(names[k]))]
 
 
 def _format_column_title(title: str, arrow: str, syntax: TableMarkupSyntax) -> str:
@@ -215,7 +222,7 @@ def _build_strategy_rows(comparison: Comparison, syntax: TableMarkupSyntax) -> l
         if comparison.target is not None:
             median, note = _format_rounds_to_target(comparison, label)
             row.append(syntax.number_format.format(median) + note)
-        rows.append(row)
+        rows.append(_order_cells(comparison, row))
     return rows
 
 
@@ -233,11 +240,13 @@ def _format_caption(comparison: Comparison) -> str:
     final = [measure for measure in comparison.measures if measure.reduction == "final"]
     last = min(map(comparison.count_evaluations_in_final_mean, final), default=1)
     averaged = f"; a run's final value is the mean of its last {last} evaluations" if last > 1 else ""
-    return (
+    units = describe_units_of_epsilon(run.get_summary_section("privacy") for run in comparison._results.runs.runs)
+    caption = (
         f"{name}: mean ± half the {CONFIDENCE_LEVEL:.0%} interval over {count} seed{'s' * (count > 1)}"
         f"{averaged}{failed}.\n"
         f"Bold: better than every other strategy by the paired t-test over seeds at {1 - CONFIDENCE_LEVEL:.0%}."
     )
+    return "\n".join([caption, *units])
 
 
 def _format_tex_row(cells: list[str]) -> str:

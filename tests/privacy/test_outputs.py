@@ -3,12 +3,44 @@
 import json
 from pathlib import Path
 
+import pandas as pd
 import pytest
 import yaml
 
+import fedsim
 from fedsim.cli import main
 from tests.combinations.cases import change
 from tests.privacy.conftest import DIGITS, private
+
+
+@pytest.mark.full
+def test_comparisons_show_epsilon_after_their_other_columns(tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(tmp_path)
+    for name, delta in (("open", None), ("private", 1e-5)):
+        entries = ["fedavg", {"name": "noisier", "privacy": {"noise": 8.0}}]
+        keys = private("local", delta=delta) | {"name": name, "rounds": 2, "compare": entries}
+        Path("s.yaml").write_text(yaml.safe_dump(change(DIGITS, keys)))
+        assert main(f"compare s.yaml --seeds 1 --parallel 1 --target 0.1 --out {name}".split()) == 0
+    spent = sorted(json.loads(path.read_text())["privacy"]["epsilon"] for path in Path("private").rglob("summary.json"))
+    for name in ("comparison.csv", "table.csv"):
+        before, after = (pd.read_csv(Path(folder, name)) for folder in ("open", "private"))
+        assert list(after)[: before.shape[1]] == list(before)
+        assert list(after["dp_epsilon"]) == pytest.approx(spent[::-1])
+    files = [Path("private", name).read_text() for name in ("comparison.html", "table.tex", "table.md")]
+    for output in (capfd.readouterr().out, *files):
+        for text in ("epsilon", "1e-05", "one client", *(f"{epsilon:.4g}" for epsilon in spent)):
+            assert text in output
+    assert files[-1].startswith(Path("open/table.md").read_text().splitlines()[0])
+
+
+def test_a_table_appends_epsilon_without_ranking_it(run):
+    plain, protected = run(DIGITS, {"rounds": 1}), run(DIGITS, private("local") | {"rounds": 1, "name": "private"})
+    table = fedsim.table(["run0", "run1"], rows=["name"], columns=[], rank=True, percent=True)
+    assert list(table.columns.unique("metric")) == ["test_accuracy", "rank", "dp_epsilon"]
+    assert table["dp_epsilon", "mean"].dropna().to_dict() == {"private": protected.summary["privacy"]["epsilon"]}
+    assert table["test_accuracy", "mean"]["trace"] == 100 * plain.summary["final"]["test_accuracy"]
+    assert sorted(table["rank", "mean"]) == [1, 2]
+    assert "1e-05" in str(table.attrs["notes"])
 
 
 @pytest.mark.full

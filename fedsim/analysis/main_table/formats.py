@@ -92,7 +92,7 @@ def _format_cells(table: MainTable) -> list[list[CellText]]:
         for row in table.cells
     ]
     for row, rank in zip(rows, table.mean_ranks if table.options.rank else (), strict=False):
-        row.append(CellText(f"{rank:.2f}") if isfinite(rank) else CellText(note="–"))
+        row.insert(table.rank_position, CellText(f"{rank:.2f}") if isfinite(rank) else CellText(note="–"))
     return rows
 
 
@@ -108,7 +108,9 @@ def _list_column_headings(table: MainTable) -> list[tuple[str, ...]]:
         settings = [format_key_value(key, value) for key, value in zip(table.column_keys, column.place, strict=True)]
         title = column.measure.title + " (%)" * (column.scale == 100)
         headings.append((*settings, title) if names_measure else tuple(settings))
-    return headings + [(*[""] * (len(headings[0]) - 1), RANK_TITLE)] * table.options.rank
+    if table.options.rank:
+        headings.insert(table.rank_position, (*[""] * (len(headings[0]) - 1), RANK_TITLE))
+    return headings
 
 
 def _list_header_rows(table: MainTable) -> Iterator[list[tuple[str, int]]]:
@@ -228,8 +230,8 @@ def _list_statistics(table: MainTable) -> Iterator[tuple[tuple[str, ...], list[A
         name = measure.metric if measure.target is None else "rounds_to_target"
         for statistic, values in statistics.items():
             yield (*column.place, name, statistic), values
-    if table.options.rank:
-        yield (*[""] * len(table.column_keys), "rank", "mean"), table.mean_ranks
+        if table.options.rank and index + 1 == table.rank_position:
+            yield (*[""] * len(table.column_keys), "rank", "mean"), table.mean_ranks
 
 
 def to_frame(table: MainTable) -> pd.DataFrame:

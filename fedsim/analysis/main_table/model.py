@@ -33,6 +33,7 @@ from fedsim.analysis.run_set import (
 from fedsim.analysis.run_sources import MISSING
 from fedsim.core import ScenarioError
 from fedsim.metrics.client_scores import SHARED_TEST_SET
+from fedsim.privacy.description import describe_units_of_epsilon
 
 Spread = Literal["sd", "ci", "none"]
 WORSE = "▽"
@@ -120,11 +121,15 @@ class Cell:
 
 @dataclass(frozen=True)
 class Column:
-    """A column's values of the column keys, and its measure. `scale` is 100 for percent."""
+    """A column's values of the column keys, and its measure. `scale` is 100 for percent.
+
+    A column that `is_extra` was not asked for. It comes last, and is neither ranked nor tested.
+    """
 
     place: Coordinates
     measure: Measure
     scale: float = 1.0
+    is_extra: bool = False
 
 
 @dataclass(frozen=True)
@@ -143,6 +148,11 @@ class MainTable:
     def measures(self) -> list[Measure]:
         """The distinct measures of the columns."""
         return list(dict.fromkeys(column.measure for column in self.columns))
+
+    @property
+    def rank_position(self) -> int:
+        """The number of columns before that of the mean rank."""
+        return sum(not column.is_extra for column in self.columns)
 
     @property
     def mean_ranks(self) -> list[float]:
@@ -170,12 +180,14 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
         raise ScenarioError(f"the table would have {len(rows) * len(places):,} cells; choose other keys or runs")
     expected = max(map(len, picked.values()))
     measures = _build_measures(runs, options)
+    extras = _build_epsilon_measures(runs, measures)
     samples = {
         measure: {place: {seed: measure.read(run) for seed, run in seeds.items()} for place, seeds in picked.items()}
-        for measure in measures
+        for measure in (*measures, *extras)
     }
-    scales = _choose_scales(samples, options)
+    scales = _choose_scales({measure: samples[measure] for measure in measures}, options)
     columns = [Column(place, measure, scales[measure]) for place in places for measure in measures]
+    columns += [Column(place, measure, is_extra=True) for place in places for measure in extras]
     cells = [
         [_summarize(samples[c.measure].get((*row, *c.place), {}), c.scale, options.spread, expected) for c in columns]
         for row in rows
@@ -183,6 +195,7 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
     table = MainTable(options, row_keys, column_keys, rows, columns, cells)
     baseline = _compare_rivals(table, groups)
     table.notes.extend(_describe_table(table, expected, baseline))
+    table.notes.extend(describe_units_of_epsilon(run.get_summary_section("privacy") for run in runs.runs))
     if repeats := sum(len(groups[place]) - len(seeds) for place, seeds in picked.items()):
         table.notes.append(f"Left out: {repeats} runs that repeat a seed.")
     table.notes.extend(runs.describe_earlier_runs(keys))
@@ -240,6 +253,14 @@ def _build_measures(runs: RunSet, options: TableOptions) -> list[Measure]:
     return measures
 
 
+def _build_epsilon_measures(runs: RunSet, measures: Sequence[Measure]) -> list[Measure]:
+    """Private methods cannot be compared without what they spent."""
+    is_private = any("dp_epsilon" in run.get_summary_section("final") for run in runs.runs)
+    if not is_private or any(measure.metric == "dp_epsilon" for measure in measures):
+        return []
+    return [Measure(runs, "dp_epsilon", budget=measures[0].budget, direction="lower")]
+
+
 def _choose_scales(
     samples: Mapping[Measure, Mapping[Coordinates, Mapping[int, Sample]]], options: TableOptions
 ) -> dict[Measure, float]:
@@ -275,6 +296,8 @@ def _compare_rivals(table: MainTable, groups: Mapping[Coordinates, Sequence[Reco
     by_name: dict[str, list[RecordedRun]] = {}
     for row, cells in zip(table.rows, table.cells, strict=True):
         for column, cell in zip(table.columns, cells, strict=True):
+            if column.is_extra:
+                continue
             place = (*row, *column.place)
             name = ", ".join(place[k] for k in compared)
             rest = tuple(value for k, value in enumerate(place) if k not in compared)
