@@ -9,6 +9,8 @@ import unicodedata
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import cache
+from itertools import compress
 from pathlib import Path
 
 from fedsim.core import ScenarioError
@@ -31,6 +33,15 @@ class ImageListing:
     names: list[bytes] = field(default_factory=list)
     labels: list[str] = field(default_factory=list)
     owners: list[str] = field(default_factory=list)
+    splits: list[str] = field(default_factory=list)
+    """For the layout domain/split/class, whether each image is for `train`, `val` or `test`."""
+
+    def select(self, split: str) -> ImageListing:
+        """Return the images of one split."""
+        chosen = [name == split for name in self.splits]
+        return ImageListing(
+            [*compress(self.names, chosen)], [*compress(self.labels, chosen)], [*compress(self.owners, chosen)]
+        )
 
     def describe_layout(self) -> str:
         """Return how the folders were read, for an error message."""
@@ -38,7 +49,7 @@ class ImageListing:
 
 
 def find_images(key: str, directory: Path, skipped: list[str] | None = None) -> Iterator[tuple[str, list[str]]]:
-    """Yield each image's relative path, and its folders: [class] or [client, class].
+    """Yield each image's relative path, and its folders: [class], [client, class] or [client, split, class].
 
     Files that are not images are added to `skipped`.
 
@@ -52,16 +63,45 @@ def find_images(key: str, directory: Path, skipped: list[str] | None = None) -> 
         for name in _iterate_image_names(directory, skipped):
             first = first or name
             folders = name.split("/")[: -2 if has_wrappers else -1]
-            if len(folders) + 1 not in _LAYOUTS or name.count("/") != first.count("/"):
-                wanted = " or ".join(_LAYOUTS.values()) if name is first else f"of {first}"
+            if name.count("/") != first.count("/"):
                 raise ScenarioError(
-                    f"data.{key}: {directory / name} does not fit the layout {wanted}; move or remove it"
+                    f"data.{key}: {directory / name} does not fit the layout of {first}; move or remove it"
+                )
+            if len(folders) == 3 and (split := _name_split(folders[1])):
+                folders[1] = split
+            elif len(folders) + 1 not in _LAYOUTS:
+                wanted = f"{' or '.join(_LAYOUTS.values())}, or client/{{images,train,val,test}}/class/file"
+                raise ScenarioError(
+                    f"data.{key}: {directory / name} does not fit the layout {wanted}; move it, or name another folder"
                 )
             yield name, folders
     except OSError as error:
         raise ScenarioError(f"data.{key}: {error.filename} cannot be listed: {error.strerror}") from error
     if not first:
         raise ScenarioError(f"data.{key}: {directory} holds no images ({', '.join(EXTENSIONS)})")
+
+
+@cache
+def _name_split(folder: str) -> str | None:
+    name = folder.lower()
+    if name in _WRAPPERS or _TRAIN.search(name):
+        return "train"
+    if _TEST.search(name):
+        return "test" if "test" in name else "val"
+    return None
+
+
+def separate_splits(main: ImageListing, given_test: ImageListing | None = None) -> list[ImageListing]:
+    """Return the training images and any test images, given the listings of `path` and `test_path`."""
+    source = given_test or main
+    split = next((name for name in ("test", "val") if name in source.splits), None)
+    test = given_test if split is None else source.select(split)
+    train = main.select("train") if main.splits else main
+    if not train.names:
+        raise ScenarioError("data.path: the domains have only test folders; add the folders domain/train/class")
+    if unused := set(main.splits) - {"train", None if given_test else split}:
+        log.warning("data.path: the domains' %s folders are not used", " and ".join(sorted(unused)))
+    return [train] if test is None else [train, test]
 
 
 def _iterate_image_names(directory: Path, skipped: list[str] | None = None) -> Iterator[str]:
@@ -87,7 +127,8 @@ def list_images(key: str, directory: Path, root: str) -> ImageListing:
     for name, folders in find_images(key, directory, skipped):
         listing.names.append(prefix + os.fsencode(name))
         listing.labels.append(shared.setdefault(folders[-1], folders[-1]))
-        if len(folders) == 2:
+        listing.splits += folders[1:-1]
+        if len(folders) > 1:
             listing.owners.append(shared.setdefault(folders[0], folders[0]))
     if skipped:
         log.warning(

@@ -17,7 +17,14 @@ from fedsim.core.config.input_files import FOLDER_SUFFIX, InputPath, resolve_pat
 from fedsim.core.config.saved_scenarios import began_before_format, is_loading_saved_scenario
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
-from fedsim.data.images.folder_layout import find_images, find_split_folders, list_images, name_classes, sort_naturally
+from fedsim.data.images.folder_layout import (
+    find_images,
+    find_split_folders,
+    list_images,
+    name_classes,
+    separate_splits,
+    sort_naturally,
+)
 from fedsim.data.lazy import Array, LazyData, attach_lazy_example_reader, create_row_number_placeholders
 from fedsim.data.partitioned import hold_out_client_test_sets
 from fedsim.data.partitions import IID, AnyPartition
@@ -38,6 +45,8 @@ class ImageFolder(DatasetConfig):
 
     The files may also lie in a folder `images` below each class. Classes and clients are numbered in the order of their
     folder names, with 2 before 10. The defaults are the usual preprocessing of ImageNet.
+    A client's or domain's classes may lie in a folder `images` or `train`. A folder `test` beside it, or else `val`,
+    holds the test set.
     Every worker process must be able to read the folder at the same path.
     """
 
@@ -103,7 +112,7 @@ class ImageFolder(DatasetConfig):
             raise ScenarioError(f"data.{key}: {message}")
         folders = self._resolve_folders(folder)
         root = os.path.commonpath(list(folders.values()))
-        listings = [list_images(key, directory, root) for key, directory in folders.items()]
+        listings = separate_splits(*(list_images(key, directory, root) for key, directory in folders.items()))
         train, *tests = listings
         self._warn_about_split_folders(train.owners or train.labels)
         class_of = name_classes(listings, self.rename_labels or {})
@@ -130,7 +139,7 @@ class ImageFolder(DatasetConfig):
             labels = [class_of[label] for label in test.labels]
             if unknown := set(labels) - set(classes):
                 problem = f"the class {min(unknown)} has no training images in {self.path}"
-                raise ScenarioError(f"data.test_path: {problem}; {test.describe_layout()}")
+                raise ScenarioError(f"data.{[*folders][-1]}: {problem}; {test.describe_layout()}")
             arrays |= {"x_test": create_row_number_placeholders(count, len(names)), "y_test": _number(labels, classes)}
             if test.owners and by_domain is not None:
                 arrays[f"{by_domain.column}_test"] = np.array(test.owners)
