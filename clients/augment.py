@@ -2,6 +2,7 @@
 
 The random numbers for an image depend only on the seed, the round, the client, the local step and the image's index
 within the client's data. The result is therefore the same on a CPU and on a GPU, and however clients are batched.
+A mask gets the numbers of its image, and all slices of a volume move together.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from fedsim.core import ScenarioError, rng
+from fedsim.core import ScenarioError, TargetSpec, rng
 from fedsim.core.contracts import Ids
+from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.data.reading.arrays import detect_channels_last
 
 Integers = npt.NDArray[np.int64]
@@ -51,13 +53,32 @@ class TrainingImageAugmenter:
         black : the value of a black pixel after standardization, (channels, 1, 1). None means 0.
         """
         steps = np.arange(first_step, first_step + positions.shape[1])[None, :, None]
-        flat = x.reshape(-1, *x.shape[3:])
+        flat = x.reshape(positions.size, -1, *x.shape[-2:])
+        if black is not None and x.ndim > 6:
+            black = black.expand(*x.shape[3:-2], 1, 1).reshape(-1, 1, 1)
         for name in self.names:
             key = rng.derive_rng_key(self.seed, f"augment.{name}", self.round)
             # Every augmentation gets two random numbers per image, so that all have the same signature.
             draws = [rng.draw_uniforms(key, clients[:, None, None], steps, positions, k).reshape(-1) for k in range(2)]
             flat = AUGMENTATIONS[name](flat, draws, black)
         return flat.view(x.shape)
+
+    def move_targets(
+        self, y: Tensor, targets: TargetSpec, clients: Ids, first_step: int, positions: Integers
+    ) -> Tensor:
+        """Move masks or maps as `apply` moves their images, and return other targets unchanged.
+
+        A crop pads them with 0, or with ignored pixels if the data has any.
+        """
+        if targets.pixel_axes is None:
+            return y
+        plane = targets.pixel_axes[-2:]
+        masks = y.reshape(*positions.shape, *targets.shape).movedim(plane, (-2, -1))
+        moved = self.apply(masks, clients, first_step, positions)
+        if targets.has_masked_targets:
+            inside = self.apply(torch.ones_like(masks, dtype=torch.bool), clients, first_step, positions)
+            moved = moved.where(inside, IGNORE_INDEX)
+        return moved.movedim((-2, -1), plane).reshape(y.shape).contiguous()
 
 
 def random_crop(x: Tensor, draws: Sequence[UniformDraws], black: Tensor | None) -> Tensor:
@@ -113,7 +134,7 @@ AUGMENTATIONS: dict[str, Callable[[Tensor, Sequence[UniformDraws], Tensor | None
 
 def check_image_shape(names: Sequence[str], input_shape: tuple[int, ...]) -> None:
     """Raise ScenarioError if augmentations are requested and the examples are not images with channels first."""
-    if names and len(input_shape) != 3:
+    if names and len(input_shape) not in (3, 4):
         text = f"needs images (channels, height, width), but the examples have shape {input_shape}; remove this key"
         raise ScenarioError(f"client.augment: {text}")
     if names and detect_channels_last(input_shape) is not None:

@@ -29,6 +29,7 @@ from fedsim.clients.personal.stacked_prediction import compute_stacked_logits, p
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.clients.training import TRIAL_EXAMPLES, Trainer
 from fedsim.core import ClientData, Examples, FedsimError, LocalTrainingConfig, ScenarioError, TargetSpec, rng
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.model_input_fields import find_input_fields
@@ -48,6 +49,8 @@ from fedsim.task import LearningTask
 from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.metric import BatchStatistics
 from fedsim.task.metrics.accuracy import Accuracy
+from fedsim.task.output_check import compute_checked_losses, require_fitting_metrics, require_independent_examples
+from fedsim.task.scoring import Scorer
 
 LARGE_BATCH_BYTES = 16 << 20
 """After a batch of this size, evaluation returns the freed memory to the system."""
@@ -133,6 +136,7 @@ class Evaluator:
         filled = (task or LearningTask()).fill_defaults(targets)
         assert filled.loss is not None
         self._loss, self.metrics = filled.loss, filled.metrics or ()
+        self._scorer = Scorer(self._loss, targets, filled.class_axis)
         outputs, fields = self._loss.count_output_units(targets), find_input_fields(data)
         module = build_model(config, data.input_shape, outputs, seed, tokens=targets.has_integer_inputs, fields=fields)
         share_frozen_parameters(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
@@ -193,7 +197,7 @@ class Evaluator:
         return min(size, CONVOLUTION_BATCH_SIZE) if is_tuned else size
 
     def check_model_and_loss(self) -> None:
-        """Check on two test examples that the loss can compare the model's outputs with the targets.
+        """Check on two test examples that the loss and the metrics can compare the model's outputs with the targets.
 
         Raises
         ------
@@ -202,34 +206,21 @@ class Evaluator:
         # The targets must differ, or a loss that mixes up the examples would go unnoticed.
         others = (self._test.y != self._test.y[0]).reshape(len(self._test), -1).any(1)
         pair = [0, int(others.argmax()) or min(1, len(self._test) - 1)]
+        if self._loss.is_custom and self._scorer.targets.shape == (2,) and not is_loading_saved_scenario():
+            # A survival loss shows that it couples examples only if they have events.
+            pair += np.flatnonzero(self._test.y[:, 0] == 1)[:2].tolist()
         x, y = (copy_to_tensor(array[pair], self._device) for array in (self._test.x, self._test.y))
         with torch.no_grad(), random_generators.restoring_generators(self._device):
             with rejecting_unseeded_generators():
                 output = check_model_output(self._module(x), self._name)
             random_generators.seed_global_generators(_TRIAL_SEED, self._device)
             loss_state = self._loss.hash_internal_state()
-            try:
-                losses = self._loss.compute_per_example(output, y)
-                is_random = random_generators.has_used_randomness_since_seeding(_TRIAL_SEED, self._device)
-                reject_stateful_loss(self._loss, loss_state)
-                fits = losses.shape == (len(y),)
-                separate_losses = (
-                    torch.cat([self._loss.compute_per_example(output[k : k + 1], y[k : k + 1]) for k in range(len(y))])
-                    if fits
-                    else losses
-                )
-            except (ValueError, RuntimeError, IndexError) as error:
-                raise ScenarioError(f"model.name: {self._name}: {error}") from error
-        if not fits:
-            raise ScenarioError(
-                f"model.name: {self._name}: the loss {self._loss.kind} cannot compare outputs of shape "
-                f"{tuple(output.shape)} with targets of shape {tuple(y.shape)}; change the model's output or task.loss"
-            )
-        if not is_random and not torch.allclose(losses, separate_losses, rtol=1e-4, atol=1e-6, equal_nan=True):
-            raise ScenarioError(
-                f"task.loss: {self._loss.kind}: an example's loss depends on the other examples in its batch; check "
-                f"whether outputs of shape {tuple(output.shape)} are broadcast over targets of shape {tuple(y.shape)}"
-            )
+            losses = compute_checked_losses(self._scorer, output, y, self._name)
+            is_random = random_generators.has_used_randomness_since_seeding(_TRIAL_SEED, self._device)
+            reject_stateful_loss(self._loss, loss_state)
+            if not is_random and not self._loss.couples_examples:
+                require_independent_examples(self._loss, losses, output, y)
+            require_fitting_metrics(self._scorer, self.metrics, output, y)
 
     def evaluate(self, params: Parameters, run: EvaluationRunner | None = None) -> dict[str, float]:
         """Return the test loss and the metrics of the model with the flat parameter vector `params`, in eval mode.
@@ -240,13 +231,24 @@ class Evaluator:
             return self._quadratic.evaluate(params)
         count = -(-len(self._test) // self.batch_size)
         batches = (run or self.run)(partial(Evaluator._evaluate_test_batches, params=params), count)
-        total = weight = 0.0
-        for (loss, counted), _ in batches:  # The built-in `sum` rounds differently in different versions of Python.
-            total, weight = total + loss, weight + counted
-        results = {"loss": total / weight if weight else float("nan")}
+        results = {"loss": self._combine_losses([part for part, _ in batches])}
         for index, metric in enumerate(self.metrics):
             results[metric.name] = metric.value(reduce(metric.add, (measured[index] for _, measured in batches)))
         return results
+
+    def _combine_losses(self, parts: Sequence[Any]) -> float:
+        if self._loss.couples_examples:
+            output = torch.cat([copy_to_tensor(part, self._device) for part in parts])
+            with self._evaluating():
+                if self._is_custom:
+                    random_generators.seed_global_generators(self._key, self._device)
+                return float(self._loss.compute_batch_mean(output, copy_to_tensor(self._test.y, self._device)))
+        total = weight = 0.0
+        # The built-in `sum` rounds differently in different versions of Python.
+        for loss, counted in parts:
+            total += loss
+            weight += counted
+        return total / weight if weight else float("nan")
 
     def run(self, job: EvaluationJob, count: int) -> list[Any]:
         """Run all `count` parts of an evaluation in this process, and return their results in order."""
@@ -360,14 +362,13 @@ class Evaluator:
 
         For counting hits, the outputs may be divided in any other way.
         """
-        metric = self.metrics[0]
         if self._counts_hits:
             # Counts are exact, so they can be taken for all parts at once.
             hits = np.concatenate([_predict_classes(output) for output in outputs]) == y.cpu().numpy()
             counts = np.add.reduceat(hits, np.cumsum(sizes) - sizes, dtype=np.float64)
             return zip(counts, sizes.astype(np.float64), strict=True)
         pairs = zip(outputs, y.split_with_sizes(sizes.tolist()), strict=True)
-        return [metric.measure(*self._loss.reshape_for_metrics(output, targets)) for output, targets in pairs]
+        return [self._scorer.measure(self.metrics[:1], output, targets)[0] for output, targets in pairs]
 
     def get_fine_tuning_trainer(self, work: LocalTrainingConfig) -> Trainer:
         """Return the cached trainer that fine-tunes the model on each client before evaluation, with its own seed."""
@@ -383,22 +384,25 @@ class Evaluator:
     def _evaluate_test_batches(self, chunks: range, params: Parameters) -> EvaluationChunkResults:
         """Evaluate a model on some test batches.
 
-        For each batch, return the summed loss, the total weight of its examples, and the metric measurements.
+        For each batch, return the summed loss, the total weight of its examples, and the metric measurements. If the
+        loss couples its examples, the outputs take the place of the first two.
         """
-        losses, measured = [], []
+        losses, outputs, measured = [], [], []
         with self._load_model_for_evaluation(params) as is_independent:
             for number in chunks:
                 output, y, is_large = self._run_test_batch(number)
-                counted = self._loss.compute_example_weights(y).double()
-                losses.append(
-                    torch.stack([(self._loss.compute_per_example(output, y).double() * counted).sum(), counted.sum()])
-                )
-                metric_inputs = self._loss.reshape_for_metrics(output, y)
-                measured.append([metric.measure(*metric_inputs) for metric in self.metrics])
-                del output, metric_inputs  # Free large logits before the next batch is computed.
+                if self._loss.couples_examples:
+                    outputs.append(output.float().cpu().numpy().copy())
+                else:
+                    counted = self._loss.compute_example_weights(y).double()
+                    total = (self._loss.compute_per_example(output, y).double() * counted).sum()
+                    losses.append(torch.stack([total, counted.sum()]))
+                measured.append(self._scorer.measure(self.metrics, output, y))
+                del output  # Free large logits before the next batch is computed.
                 if is_large:  # The small results can fragment the heap, which then grows with the test set.
                     release_freed_memory()
-            return EvaluationChunkResults([*zip(torch.stack(losses).tolist(), measured, strict=True)], is_independent())
+            parts = outputs or torch.stack(losses).tolist()
+            return EvaluationChunkResults([*zip(parts, measured, strict=True)], is_independent())
 
     def _run_test_batch(self, number: int) -> tuple[Tensor, Tensor, bool]:
         """Return a test batch's outputs and targets, and whether large inputs were read for it."""

@@ -22,7 +22,7 @@ from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.batches import Batches
 from fedsim.clients.device_arrays import get_gpu_tensor, upload_to_gpu
 from fedsim.clients.kernels.batch_prefetching import prefetch_batches
-from fedsim.core import CapacityError, ClientData, Examples
+from fedsim.core import CapacityError, ClientData, Examples, TargetSpec
 from fedsim.core.contracts import Ids
 from fedsim.data import Partitioned
 from fedsim.data.lazy import ALIGNMENT, LazyData
@@ -141,6 +141,7 @@ class CpuExampleSource:
 
     def __init__(self, data: ClientData, device: torch.device) -> None:
         self._data, self._device = data, device
+        self.targets = TargetSpec.from_data(data)
         self.seeded_data = data if isinstance(data, SeededClientData | LazyData) else None
         """The dataset if it may draw random numbers when it returns training batches, and otherwise None."""
         self.normalized_black_pixel_value: Tensor | None = None
@@ -175,6 +176,7 @@ class OnDeviceExampleSource:
 
     def __init__(self, data: Partitioned, device: torch.device) -> None:
         self._data = data  # This reference keeps `id(data)`, the key in `_DEVICE_DATASETS`, from being reused.
+        self.targets = TargetSpec.from_data(data)
         self._x, self._y = _move_dataset(data.x, device), _move_dataset(data.y, device)
         self._order, self._offsets, self._divisor = data.order, data.offsets, data.divisor
         self._statistics, self.normalized_black_pixel_value = None, None
@@ -293,8 +295,23 @@ def load_client_examples(
     else:
         x, y = source.gather_examples(clients, block[0])
     if augment is not None:
-        x = augment.apply(x[None], clients, step, block, source.normalized_black_pixel_value)[0]
+        x, y = _augment(augment, source, x, y, clients, step, block)
     return x[0], y[0]
+
+
+def _augment(
+    augment: TrainingImageAugmenter,
+    source: ExampleSource,
+    x: Tensor,
+    y: Tensor,
+    clients: Ids,
+    first_step: int,
+    positions: npt.NDArray[np.int64],
+) -> tuple[Tensor, Tensor]:
+    assert isinstance(source, CpuExampleSource | OnDeviceExampleSource), "only a dataset's own images are augmented"
+    images = x.view(*positions.shape, *x.shape[2:])
+    images = augment.apply(images, clients, first_step, positions, source.normalized_black_pixel_value)
+    return images.view(x.shape), augment.move_targets(y, source.targets, clients, first_step, positions)
 
 
 def may_apply_random_transforms(source: ExampleSource) -> bool:
@@ -341,14 +358,7 @@ def _load_minibatch_blocks(
         if augment is None:
             yield x, y
         else:
-            positions = batches.positions[rows, part]
-            images = x.view(*positions.shape, *x.shape[2:])
-            yield (
-                augment.apply(images, clients, part.start, positions, source.normalized_black_pixel_value).view(
-                    x.shape
-                ),
-                y,
-            )
+            yield _augment(augment, source, x, y, clients, part.start, batches.positions[rows, part])
 
 
 def _gather_minibatch_block_examples(

@@ -102,6 +102,8 @@ def choose_kernel(
         return KernelChoice("quadratic", fitting if work.lane == "auto" else work.lane, "closed form")
     if work.lane == 1:
         return KernelChoice("sequential", 1, "client.lane is 1")
+    if loss.couples_examples:
+        return KernelChoice("sequential", 1, f"the loss {loss.kind} needs whole batches without padding")
     if work.memory_saving_option is not None:
         return KernelChoice("sequential", 1, f"client.{work.memory_saving_option} is set")
     if module_check is not None and module_check.kernel == "sequential":

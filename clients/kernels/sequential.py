@@ -348,7 +348,7 @@ class SequentialKernel:
         count = x.shape[0]
         size = self._work.batch_size if self._work.accumulate > 1 else count
         # The batches of a custom module are not split further, because its examples may interact.
-        if not self._is_custom:
+        if not self._is_custom and not self._loss.couples_examples:
             size = min(size, MAX_EXAMPLES_PER_PASS)
         return (
             self._compute_gradients(x, y)

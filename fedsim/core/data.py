@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from math import prod
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -13,6 +13,9 @@ Inputs = npt.NDArray[np.float32] | npt.NDArray[np.int64]
 """Features (n, *shape): numbers, or token ids."""
 TargetArray = npt.NDArray[np.int64] | npt.NDArray[np.float32]
 """Targets (n, *target_shape): classes or tokens as int64, numbers as float32."""
+TargetKind = Literal["labels", "binary labels", "tokens", "masks", "numbers"]
+_MIN_SCALED_SIDE = 4
+"""A target with shorter sides, such as the corners of a box, is not taken for a map at a lower resolution."""
 
 
 @dataclass(frozen=True)
@@ -39,25 +42,79 @@ class Examples:
 
 @dataclass(frozen=True)
 class TargetSpec:
-    """The shape and type of a dataset's targets, which determine the model's output size and the default loss.
+    """What a dataset's targets are. Losses, metrics, augmentations and partitions all ask this class.
 
     Attributes
     ----------
     shape : the shape of one example's target; () for a label or a number.
     num_classes : the number of classes or tokens (int64 targets), or 0 for regression (float32 targets).
     has_integer_inputs : whether the features are integers, such as token ids.
-    has_masked_targets : whether some token targets are -100, which all losses and metrics ignore.
+    has_masked_targets : whether some targets are -100, which all losses and metrics ignore.
+    input_shape : the shape of one example's features, which tells masks from other arrays.
 
     Examples
     --------
     >>> TargetSpec((), 10).is_regression, TargetSpec((3,), 0).is_regression
     (False, True)
+    >>> masks = TargetSpec((32, 32, 5), 2, input_shape=(3, 32, 32))
+    >>> masks.kind, masks.pixel_axes, masks.channel_axis
+    ('masks', (-3, -2), -1)
     """
 
     shape: tuple[int, ...]
     num_classes: int
     has_integer_inputs: bool = False
     has_masked_targets: bool = False
+    input_shape: tuple[int, ...] = field(default=(), compare=False, repr=False)
+
+    @property
+    def kind(self) -> TargetKind:
+        """What the shapes and values say that the targets are. A loss may read them otherwise."""
+        if self.is_regression:
+            return "numbers"
+        if not self.shape:
+            return "labels"
+        if self.pixel_axes:
+            return "masks"
+        return "binary labels" if self.num_classes <= 2 and not self.has_masked_targets else "tokens"
+
+    @property
+    def image_size(self) -> tuple[int, ...]:
+        """The (height, width) or (depth, height, width) of the inputs, or () if they are no images."""
+        if len(self.input_shape) not in (3, 4):
+            return ()
+        has_channels_last = self.input_shape[-1] in (1, 3, 4) and min(self.input_shape[:-1]) > 4
+        return self.input_shape[:-1] if has_channels_last else self.input_shape[1:]
+
+    @property
+    def pixel_axes(self) -> tuple[int, ...] | None:
+        """The axes of a mask or map that follow its image, counted from the end. None for other targets.
+
+        They have the image's size, or that size scaled by one factor. One more axis may hold channels.
+        """
+        image = self.image_size
+        if not image or len(self.shape) - len(image) not in (0, 1):
+            return None
+        choices = [tuple(range(first, first + len(image))) for first in (-len(image), -len(self.shape))]
+        sizes = {axes: tuple(self.shape[axis] for axis in axes) for axes in choices}
+        equal = [axes for axes, size in sizes.items() if size == image]
+        scaled = [
+            axes
+            for axes, size in sizes.items()
+            if min(size) >= _MIN_SCALED_SIDE and len({a / b for a, b in zip(size, image, strict=True)}) == 1
+        ]
+        return next(iter(equal + scaled), None)
+
+    @property
+    def channel_axis(self) -> int | None:
+        """The axis of a mask's or map's channels, counted from the end, or None if it has none."""
+        others = [axis for axis in range(-len(self.shape), 0) if axis not in (self.pixel_axes or (-2, -1))]
+        return others[0] if others else None
+
+    @property
+    def num_channels(self) -> int:
+        """The number of values for each pixel of a mask or map."""
+        return 1 if self.channel_axis is None else self.shape[self.channel_axis]
 
     @property
     def is_regression(self) -> bool:
@@ -74,7 +131,9 @@ class TargetSpec:
         """Return the shape and type of a dataset's targets. If it has no `target_shape`, each target is one value."""
         features: Any = getattr(data, "input_dtype", np.float32)
         masked = getattr(data, "has_masked_targets", False)
-        return cls(getattr(data, "target_shape", ()), data.num_classes, np.dtype(features).kind == "i", masked)
+        shape = getattr(data, "target_shape", ())
+        input_shape = tuple(getattr(data, "input_shape", ()))
+        return cls(shape, data.num_classes, np.dtype(features).kind == "i", masked, input_shape)
 
     if TYPE_CHECKING:  # Names of release 0.2.
         of = from_data

@@ -31,6 +31,7 @@ NEEDS: Mapping[str, str] = {
     "examples": "training examples that fedsim can read",
     "features": "a model with a hidden layer",
     "class_logits": "one logit for each class",
+    "example_losses": "a loss in which each example's term depends on that example alone",
     "client_state": "clients that keep state between rounds",
     "float32_state": "client state in float32",
     "updates": "clients that send updates instead of whole models",

@@ -51,6 +51,8 @@ def require_class_labels(setup: ClientSetup, subject: str) -> None:
     target_shape: tuple[int, ...] = getattr(setup.data, "target_shape", ())
     if setup.has_model and (setup.data.num_classes < 2 or target_shape):
         raise ScenarioError(f"{subject} needs one class label for each example; use a classification dataset")
+    if setup.has_model and getattr(setup.data, "has_masked_targets", False):
+        raise ScenarioError(f"{subject} needs a known label for each example; remove the ignored ones from the data")
 
 
 get_catalog = create_lazy_catalog("fedsim.strategies.objectives", "name", is_plain_hook)

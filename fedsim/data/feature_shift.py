@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import ScenarioError, rng
+from fedsim.core import ScenarioError, TargetSpec, rng
 from fedsim.data.partitions.assignment import Ints
 
 Array = npt.NDArray[Any]
@@ -46,6 +46,18 @@ class FeatureShift:
             noise *= self.noise_sd[chunk].astype(np.float32)
             x[first : first + step] += noise.reshape(-1, *x.shape[1:])
 
+    def rotate_targets(self, y: Array, y_test: Array, input_shape: tuple[int, ...]) -> tuple[Array, Array]:
+        """Return masks or maps turned like their images, and other targets unchanged."""
+        axes = TargetSpec(y.shape[1:], 0, input_shape=input_shape).pixel_axes
+        if axes is None or self.turns is None or self.test_turns is None:
+            return y, y_test
+        self.check_features(input_shape, are_floats=True)
+        turned = y.copy(), y_test.copy()
+        for masks, turns in zip(turned, (self.turns, self.test_turns), strict=True):
+            rotate(masks, turns, (axes[-2], axes[-1]))
+            masks.setflags(write=False)
+        return turned
+
     def check_features(self, shape: tuple[int, ...], *, are_floats: bool) -> None:
         """Raise ScenarioError if examples of this shape and type cannot be changed."""
         if self.noise_sd is not None and not are_floats:
@@ -55,15 +67,15 @@ class FeatureShift:
             )
         if self.turns is None:
             return
-        if len(shape) != 3:
+        if len(shape) not in (3, 4):
             raise ScenarioError(
                 f"data.partition: rotation needs images of shape (channels, height, width), got examples of shape "
                 f"{shape}; choose another partition"
             )
         assert self.test_turns is not None
-        if shape[1] != shape[2] and ((self.turns % 2).any() or (self.test_turns % 2).any()):
+        if shape[-2] != shape[-1] and ((self.turns % 2).any() or (self.test_turns % 2).any()):
             raise ScenarioError(
-                f"data.partition: rotation by 90 or 270 degrees needs square images, got {shape[1]} x {shape[2]} "
+                f"data.partition: rotation by 90 or 270 degrees needs square images, got {shape[-2]} x {shape[-1]} "
                 "pixels; use the angles 0 and 180, or set `data.layout` if the channels are last"
             )
 
@@ -81,11 +93,11 @@ class FeatureShift:
         return FeatureShift(turns, self.test_turns, noise_sd, self.seed)
 
 
-def rotate(images: Array, turns: Ints) -> None:
-    """Turn each image (channels, height, width) counterclockwise by its number of quarter turns, in place."""
+def rotate(images: Array, turns: Ints, axes: tuple[int, int] = (-2, -1)) -> None:
+    """Turn each image counterclockwise by its number of quarter turns, in place."""
     for turn in np.unique(turns[turns > 0]).tolist():
         chosen = turns == turn
-        images[chosen] = np.rot90(images[chosen], turn, axes=(2, 3))
+        images[chosen] = np.rot90(images[chosen], turn, axes=axes)
 
 
 def _convert_to_normals(bits: npt.NDArray[np.uint64]) -> npt.NDArray[np.float32]:

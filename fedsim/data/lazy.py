@@ -21,6 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError, rng
+from fedsim.core.config.saved_scenarios import began_before_format
 from fedsim.data.feature_shift import FeatureShift
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.assignment import Ints
@@ -242,18 +243,21 @@ def attach_lazy_example_reader(
             "data.divide_by: the features are bytes (uint8); write `divide_by: 255` to train on numbers in [0, 1], "
             "or `divide_by: 1` to train on 0 to 255"
         )
-    divisor, move_channels = divisor or 1.0, channels_last and first.ndim == 3
+    divisor = divisor or 1.0
+    move_channels = channels_last and (first.ndim == 3 or (first.ndim == 4 and not began_before_format(4)))
     dtype = np.dtype(np.int64 if first.dtype == np.int64 and divisor == 1.0 and normalise is None else np.float32)
     shape = np.moveaxis(first, -1, 0).shape if move_channels else first.shape
     shape = (1, *shape) if first.ndim in (0, 2) else shape  # A number is one feature, and a matrix is one channel.
     x = LazyArray(reader, rows, first.shape, shape, dtype, seed, move_channels, divisor)
     if normalise is not None:
         x = _normalize_channels(x, normalise, numbered.order)
+    y, y_test = numbered.y, numbered.test.y
     if numbered.shift is not None:
+        y, y_test = numbered.shift.rotate_targets(y, y_test, shape)
         x = replace(x, shift=numbered.shift.renumber(rows, test_rows))
     values = {field.name: getattr(numbered, field.name) for field in fields(Partitioned)}
-    test = Examples(cast("Any", replace(x, rows=test_rows)), numbered.test.y)
-    return LazyData(**values | {"x": x, "test": test, "divisor": divisor, "mean": x.mean, "std": x.std})
+    test = Examples(cast("Any", replace(x, rows=test_rows)), y_test)
+    return LazyData(**values | {"x": x, "y": y, "test": test, "divisor": divisor, "mean": x.mean, "std": x.std})
 
 
 def _allocate_aligned_array(shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:

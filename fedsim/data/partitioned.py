@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import Examples, ScenarioError
+from fedsim.core import Examples, ScenarioError, TargetSpec
 from fedsim.core.config.saved_scenarios import began_before_format
 from fedsim.core.data import Inputs, TargetArray
 from fedsim.core.model_input_fields import InputFields
@@ -42,7 +42,7 @@ class Partitioned:
     own : the `order` and `offsets` of local test sets that were split off the clients' examples in `x`, or None.
     test_index : the `order` and `offsets` of each client's examples in `test`, or None if their owners are unknown.
     input_fields : the named arrays that a row of `x` consists of, if the inputs are a dict.
-    has_masked_targets : whether some token targets are -100, which the loss and the metrics ignore.
+    has_masked_targets : whether some targets are -100, which the loss and the metrics ignore.
     clean_y : the right labels, if `y` has label noise.
     shift : the rotation and the noise that are applied when a row of `x` is read.
     domains : the domain of each example, if there are several.
@@ -168,11 +168,12 @@ class Partitioned:
 
         The shape is (clients, classes), or (clients, 0) if the targets are not single labels.
         """
-        if self.target_shape or not self.num_classes:
+        if TargetSpec.from_data(self).kind != "labels":
             return np.zeros((self.num_clients if clients is None else len(clients), 0), np.int64)
         owners = np.repeat(np.arange(self.num_clients), self.num_examples)
         # Encode (client, label) as one number, for a single bincount.
-        cells = owners * self.num_classes + self.y[self.order]
+        labels = self.y[self.order]
+        cells = (owners * self.num_classes + labels)[labels >= 0]
         counts = np.bincount(cells, minlength=self.num_clients * self.num_classes).reshape(self.num_clients, -1)
         return counts if clients is None else counts[clients]
 
@@ -247,13 +248,16 @@ def partition_examples(
     if shift is not None and shift.turns is not None and shift.test_turns is not None:
         domains = domains or ExampleDomains.from_turns(shift.turns, shift.test_turns)
         # Lazy features are only row numbers here, and are turned when they are read.
-        if x.ndim == 4:
+        if x.ndim >= 4:
             shift.check_features(x.shape[1:], are_floats=True)
             test = test[0].copy(), test[1]
             rotate(test[0], shift.test_turns)
     clean_y = None if division.noisy_labels is None else _replace_rows(y, rows, division.labels)
     if division.training_labels is not labels:
         y = _replace_rows(y, rows, division.training_labels)
+    if shift is not None:
+        y, y_test = shift.rotate_targets(y, test[1], x.shape[1:])
+        test = test[0], y_test
     used = owners != NO_CLIENT
     if not used.all():
         train, owners = rows[used], owners[used]

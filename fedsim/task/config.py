@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated
 
 from fedsim.core import ScenarioError, TargetSpec
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.task import losses, metrics, plugin
-from fedsim.task.default_loss import choose_default_loss
+from fedsim.task.default_loss import adapt_loss, choose_default_loss
 from fedsim.task.loss import Loss
 from fedsim.task.metric import TaskMetric
+from fedsim.task.shapes import ClassAxis
 
 AnyLoss = Annotated[Loss, OneOf("kind", losses.get_catalog, plugin.LOSS_EXTENSION_POINT)]
 AnyMetric = Annotated[
@@ -19,7 +21,13 @@ AnyMetric = Annotated[
     OneOf("kind", metrics.get_catalog, plugin.METRIC_EXTENSION_POINT, expand_shorthand=metrics.parse_metric_short_name),
 ]
 
-_TASK_NAMES = {"classes": "classification", "yes or no": "binary targets", "numbers": "regression", "any": "any task"}
+_TASK_NAMES = {
+    "classes": "classification",
+    "yes or no": "binary targets",
+    "numbers": "regression",
+    "risk": "survival",
+    "any": "any task",
+}
 """How error messages name each kind of model output."""
 
 
@@ -41,12 +49,18 @@ class LearningTask:
 
     loss: AnyLoss | None = None
     """The training loss: a name, or a mapping with its options. The default depends on the targets: cross_entropy for
-    labels, mse for real numbers, token_cross_entropy for token sequences, bce for vectors of 0 and 1.
+    labels and masks, mse for real numbers, token_cross_entropy for token sequences, bce for arrays of 0 and 1.
     """
     metrics: tuple[AnyMetric, ...] | None = None
     """The metrics reported as `test_<name>` in addition to `test_loss`: names (such as `top_5`) or mappings with
     options. The default is accuracy for classification, plus perplexity for tokens, and mse, mae and r2 for
-    regression.
+    regression. It is dice, iou and accuracy for masks under cross_entropy or dice, and c_index for survival.
+    """
+    ignore_index: int | None = field(default=None, metadata=ADDED_LATER)
+    """The value that marks an unknown label or pixel, such as -1 or 255. The loss and the metrics leave it out."""
+    class_axis: ClassAxis | None = field(default=None, metadata=ADDED_LATER)
+    """The axis of a segmentation model's outputs that holds the classes: 1 as in PyTorch, or -1 for the last. By
+    default the shapes decide, and the last axis wins if both fit.
     """
 
     def __post_init__(self) -> None:
@@ -63,6 +77,9 @@ class LearningTask:
         for index, name in enumerate(self.metric_names):
             if name in self.metric_names[:index]:
                 yield f"metrics.{index}", f"the metric {name} is listed twice; remove the duplicate"
+        if self.ignore_index is not None and self.loss and self.loss.model_output_kind in ("numbers", "risk"):
+            task = _TASK_NAMES[self.loss.model_output_kind]
+            yield "ignore_index", f"applies to labels, but {self.loss.kind} is a loss for {task}; remove this key"
         yield from self._find_metrics_unsuited_to_loss()
 
     def _find_metrics_unsuited_to_loss(self) -> Iterator[tuple[str, str]]:
@@ -75,7 +92,7 @@ class LearningTask:
                 yield (
                     f"metrics.{index}",
                     f"{metric.name} is for {wanted}, but {self.loss.kind} is a loss for {actual}; "
-                    "choose another metric or another loss",
+                    "choose another metric or another task.loss",
                 )
 
     def fill_defaults(self, targets: TargetSpec) -> LearningTask:
@@ -87,7 +104,7 @@ class LearningTask:
         ------
         ScenarioError : the loss or a metric does not fit the targets.
         """
-        loss = self.loss or choose_default_loss(targets)
+        loss = adapt_loss(self.loss or choose_default_loss(targets), targets, self.class_axis)
         mismatch = loss.find_target_mismatch(targets)
         if mismatch is not None:
             raise ScenarioError(f"task.loss: {mismatch}")
@@ -95,7 +112,7 @@ class LearningTask:
             metrics.find_builtin_metric(name)
             for name in (loss.default_metric_names or choose_default_loss(targets).default_metric_names)
         )
-        task = LearningTask(loss=loss, metrics=defaults if self.metrics is None else self.metrics)
+        task = replace(self, loss=loss, metrics=defaults if self.metrics is None else self.metrics)
         for key, message in task._find_metrics_unsuited_to_loss():
             raise ScenarioError(f"task.{key}: {message}")
         return task

@@ -1,10 +1,25 @@
-"""The default loss for each kind of target."""
+"""The default loss for each kind of target, and the form that a loss takes for it."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 from fedsim.core import TargetSpec
 from fedsim.task import losses
 from fedsim.task.loss import Loss
+from fedsim.task.losses.bce import Bce
+from fedsim.task.losses.cross_entropy import CrossEntropy
+from fedsim.task.losses.dice import DiceLoss
+from fedsim.task.masked_losses import MaskedBce, MaskedCrossEntropy, PixelCrossEntropy
+from fedsim.task.shapes import ClassAxis
+
+_DEFAULTS = {
+    "numbers": "mse",
+    "labels": "cross_entropy",
+    "binary labels": "bce",
+    "tokens": "token_cross_entropy",
+    "masks": "cross_entropy",
+}
 
 
 def choose_default_loss(targets: TargetSpec) -> Loss:
@@ -16,8 +31,8 @@ def choose_default_loss(targets: TargetSpec) -> Loss:
 
     Returns
     -------
-    `mse` for real numbers, `cross_entropy` for single labels, `bce` for vectors of 0 and 1, and otherwise
-    `token_cross_entropy`.
+    `mse` for real numbers, `bce` for arrays of 0 and 1, `cross_entropy` for single labels and other masks, and
+    otherwise `token_cross_entropy`.
 
     Examples
     --------
@@ -26,11 +41,28 @@ def choose_default_loss(targets: TargetSpec) -> Loss:
     >>> choose_default_loss(TargetSpec((80,), 64)).kind, choose_default_loss(TargetSpec((5,), 2)).kind
     ('token_cross_entropy', 'bce')
     """
-    if targets.is_regression:
-        kind = "mse"
-    elif not targets.shape:
-        kind = "cross_entropy"
-    else:
-        kind = "bce" if targets.num_classes <= 2 and not targets.has_masked_targets else "token_cross_entropy"
-    loss: Loss = losses.get_catalog()[kind]()
+    kind = _DEFAULTS[targets.kind]
+    if targets.kind == "masks" and targets.num_classes <= 2 and not targets.has_masked_targets:
+        kind = "bce"
+    if targets.is_regression and targets.has_masked_targets:
+        kind = "bce"
+    return adapt_loss(losses.get_catalog()[kind](), targets)
+
+
+def adapt_loss(loss: Loss, targets: TargetSpec, class_axis: ClassAxis | None = None) -> Loss:
+    """Return the form of a loss that handles the targets' axes and their ignored values."""
+    if type(loss) in (CrossEntropy, PixelCrossEntropy) and not targets.is_regression:
+        if len(targets.shape) > 1:
+            return PixelCrossEntropy(class_axis=class_axis)
+        if targets.has_masked_targets and not targets.shape:
+            return MaskedCrossEntropy()
+    if type(loss) is Bce and targets.has_masked_targets:
+        return MaskedBce(output_channels=loss.output_channels)
+    if isinstance(loss, DiceLoss):
+        return replace(loss, class_axis=class_axis, channel_axis=find_channel_axis(targets, class_axis))
     return loss
+
+
+def find_channel_axis(targets: TargetSpec, stated: ClassAxis | None) -> int | None:
+    """Return the axis of a batch of binary masks that holds the channels, if any."""
+    return None if targets.channel_axis is None else stated or targets.channel_axis

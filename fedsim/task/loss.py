@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-OutputKind = Literal["classes", "yes or no", "numbers", "any"]
-"""What a model's outputs mean: class scores, binary logits, real values, or unknown (`any`)."""
+OutputKind = Literal["classes", "yes or no", "numbers", "risk", "any"]
+"""What a model's outputs mean: class scores, binary logits, real values, the risk of an event, or unknown (`any`)."""
 _TINY = 1e-20
 """A tiny number that replaces a divisor of 0, which occurs if all targets of a batch are masked."""
 
@@ -50,6 +50,8 @@ class Loss(ABC):
     """Whether this loss is user code."""
     has_analytic_gradient: ClassVar[bool] = False
     """Whether this loss has a hand-written gradient, which the fast batched training of MLPs needs."""
+    couples_examples: ClassVar[bool] = False
+    """Whether an example's loss depends on the rest of its batch, which must then be neither padded nor split."""
 
     @renamed_abstractmethod
     def compute_per_example(self, output: Tensor, y: Tensor) -> Tensor:
@@ -166,15 +168,16 @@ class TokenMaskingLoss(Loss):
     in the Hugging Face transformers library. If no token is masked, this equals the ordinary mean over the examples.
     """
 
+    def _may_be_masked(self, y: Tensor) -> bool:
+        return are_targets_token_sequences(y)
+
     def compute_example_weights(self, y: Tensor) -> Tensor:
         """Return each example's weight in a mean loss, which is the fraction of its tokens that are not masked."""
-        return (
-            compute_unmasked_token_fraction(y) if are_targets_token_sequences(y) else super().compute_example_weights(y)
-        )
+        return compute_unmasked_token_fraction(y) if self._may_be_masked(y) else super().compute_example_weights(y)
 
     def compute_batch_mean(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the mean loss over the batch's unmasked tokens as a scalar tensor, or 0 if it has none."""
-        if not are_targets_token_sequences(y):
+        if not self._may_be_masked(y):
             return super().compute_batch_mean(output, y)
         shares = self.compute_example_weights(y)
         return (self.compute_per_example(output, y) * shares).mean() / (shares.sum() / len(y)).clamp(min=_TINY)
@@ -185,7 +188,7 @@ class TokenMaskingLoss(Loss):
         Each weight in `scale` is multiplied by the example's number of unmasked tokens. The weights are then
         normalized, so that their sum in each batch is unchanged.
         """
-        if not are_targets_token_sequences(y[0]):
+        if not self._may_be_masked(y[0]):
             return scale
         shares = self.compute_example_weights(y.flatten(0, 1)).view(y.shape[:2])
         weights, scale = shares * scale, scale.expand_as(shares).contiguous()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from math import inf
+from math import inf, nan
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 import numpy as np
@@ -99,7 +99,7 @@ class MeanMetric(TaskMetric):
     def value(self, totals: BatchStatistics) -> float:
         """Return the metric's average: the sum over all batches divided by the count."""
         total, count = totals
-        return float(total / count)
+        return float(total / count) if count else nan
 
 
 def are_outputs_class_scores(output: Tensor, y: Tensor) -> bool:
@@ -110,6 +110,11 @@ def are_outputs_class_scores(output: Tensor, y: Tensor) -> bool:
 def predict_labels(output: Tensor, y: Tensor) -> Tensor:
     """Return the predicted labels: the class with the highest score, or 1 where a binary logit is positive."""
     return output.argmax(dim=-1) if are_outputs_class_scores(output, y) else (output > 0).to(y.dtype)
+
+
+def is_positive(y: Tensor) -> Tensor:
+    """Return which binary targets count as 1. A soft target does if it exceeds 0.5."""
+    return y > 0.5
 
 
 def to_float_arrays(*values: float | Sequence[float] | Tensor) -> BatchStatistics:

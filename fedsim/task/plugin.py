@@ -3,7 +3,8 @@
 A loss is a function `(output, y, **options)` that returns one value per example, or a class whose instances are such
 functions, such as `torch.nn.L1Loss` with `reduction: none`. Integer targets are passed as class indices from 0, or
 unchanged if the loss has the attribute `answers = "numbers"` (or `model_output_kind`, as in `Loss`). For token
-targets, the value is the mean over the example's tokens that are not -100.
+targets, the value is the mean over the example's tokens that are not -100. A loss with the attribute
+`couples_examples = True` always gets one client's whole batch, or the whole test set, and may return a scalar.
 
 A metric is one of these, and receives outputs and targets as `Loss.reshape_for_metrics` shapes them:
 
@@ -36,7 +37,7 @@ from fedsim.plugins.reference import PluginRef
 from fedsim.plugins.variable_change_detection import hash_module_variables, hash_variables
 from fedsim.task.default_loss import choose_default_loss
 from fedsim.task.loss import Loss, OutputKind, TokenMaskingLoss
-from fedsim.task.metric import BatchStatistics, MeanMetric, TaskMetric, to_float_arrays
+from fedsim.task.metric import BatchStatistics, MeanMetric, TaskMetric, is_positive, to_float_arrays
 from fedsim.task.token_masking import select_unmasked_tokens, trim_target_padding
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ Part = TypeVar("Part", bound=Loss | TaskMetric | None)
 RESERVED_METRIC_NAMES = {"loss": "the test loss", "distance": "the distance to the optimum of a quadratic problem"}
 """The metric names that fedsim's own evaluation already uses, and that a custom metric must not overwrite."""
 RENAME_ADVICE = "rename it, or give it an attribute `name`"
+_DEFAULT_METRICS = {"risk": ("c_index",), "yes or no": ("accuracy",)}
 
 
 def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
@@ -62,15 +64,21 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
             f"{', '.join(get_args(OutputKind))}",
         )
 
+    couples_examples = getattr(plugin_ref.target, "couples_examples", False) is True
+
+    def call_loss(self: Any, output: Tensor, y: Tensor) -> Any:
+        result = self.call(output, y)
+        return result.expand(len(y)) if couples_examples and getattr(result, "shape", None) == () else result
+
     def compute_per_example(self: Any, output: Tensor, y: Tensor) -> Tensor:
         y = trim_target_padding(output, y)
         needs_reshape = output.shape != y.shape and output.numel() == y.numel()
         with running_user_code(str(plugin_ref.text)):
             if needs_reshape and isinstance(plugin_ref.target, type):  # PyTorch's losses need equal shapes
-                return _require_one_value_per_example(plugin_ref, self.call(output.reshape(y.shape), y), len(y))
-            result = self.call(output, y)
+                return _require_one_value_per_example(plugin_ref, call_loss(self, output.reshape(y.shape), y), len(y))
+            result = call_loss(self, output, y)
             if needs_reshape and tuple(getattr(result, "shape", ())) != (len(y),):
-                result = self.call(output.reshape(y.shape), y)  # the first call broadcast (B, 1) against (B,)
+                result = call_loss(self, output.reshape(y.shape), y)  # the first call broadcast (B, 1) against (B,)
         return _require_one_value_per_example(plugin_ref, result, len(y))
 
     def hash_internal_state(self: Any) -> dict[str, bytes]:
@@ -83,6 +91,8 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
         "call": _make_property_reporting_user_errors(call, plugin_ref, "call"),
         "hash_internal_state": hash_internal_state,
         "model_output_kind": output_kind,
+        "couples_examples": couples_examples,
+        "default_metric_names": _DEFAULT_METRICS.get(output_kind, ()),
     }
     return build_plugin_config(extension_point, plugin_ref, "kind", CustomLoss, options=options, methods=methods)
 
@@ -101,6 +111,10 @@ class CustomLoss(TokenMaskingLoss):
 
         It is the number that fedsim's default loss for these targets would need.
         """
+        if self.model_output_kind == "risk":
+            return 1
+        if self.model_output_kind == "yes or no" and targets.shape and targets.num_classes <= 2:
+            return targets.size
         return choose_default_loss(targets).count_output_units(targets)
 
     def find_target_mismatch(self, targets: TargetSpec) -> str | None:
@@ -164,7 +178,7 @@ def build_metric_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) 
 class CustomMetric(TaskMetric):
     """The base class of the configs that wrap a user's evaluation metric."""
 
-    supported_output_kinds = ("classes", "yes or no", "numbers", "any")
+    supported_output_kinds = ("classes", "yes or no", "numbers", "risk", "any")
 
 
 def move_loss_or_metric_to_device(part: Part, device: str) -> Part:
@@ -329,7 +343,9 @@ def _wrap_torchmetrics_metric(plugin_ref: PluginRef) -> dict[str, Any]:
             is_classification = any(
                 cls.__module__.startswith("torchmetrics.classification") for cls in type(instance).__mro__
             )
-            labels = not is_float.any() or (is_classification and bool((targets == targets.round()).all()))
+            if is_classification and not bool((targets == targets.round()).all()):
+                targets = is_positive(targets)
+            labels = is_classification or not is_float.any()
             instance.update(torch.from_numpy(output).float(), targets.long() if labels else targets.float())
             return float(instance.compute())
 

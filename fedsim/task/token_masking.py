@@ -21,6 +21,9 @@ def trim_target_padding(output: Tensor, y: Tensor) -> Tensor:
     The outputs can be shorter than the targets, because fedsim trims each batch of inputs to its longest sequence. If
     trimming would remove a target that is not padding, the targets are returned unchanged.
     """
+    if y.ndim > 2 and output.shape[2:] == y.shape[1:]:
+        # These are masks, and axis 1 of the outputs holds the classes.
+        return y
     shorter = are_targets_token_sequences(y) and output.ndim == y.ndim + 1 and output.shape[1] < y.shape[1]
     return y[:, : output.shape[1]] if shorter and bool((y[:, output.shape[1] :] == IGNORE_INDEX).all()) else y
 

@@ -110,5 +110,5 @@ def test_masked_targets_that_cannot_be_used_are_rejected(tmp_path):
     x, y = make_rows(20, 0)
     with pytest.raises(ScenarioError, match=r"data\.dataset"):
         fedsim.run(SCENARIO, out=tmp_path / "none", model=Bigram, data=(x, np.full_like(y, -100)))
-    with pytest.raises(ScenarioError, match=r"task\.loss"):
+    with pytest.raises(ScenarioError, match=r"model\.name"):
         fedsim.run(SCENARIO, out=tmp_path / "bce", model=Bigram, data=(x, np.minimum(y, 1)), task={"loss": "bce"})

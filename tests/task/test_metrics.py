@@ -157,6 +157,8 @@ def test_direction_and_bounds_come_with_the_metric(kind: str) -> None:
 
 
 def _example(metric: TaskMetric) -> tuple[Any, Any]:
+    if metric.name == "c_index":
+        return LOGITS[:, 0], np.c_[BINARY_TARGETS[:, 0], LABELS]
     if metric.name == "f1_binary":
         return LOGITS[:, 0], BINARY_TARGETS[:, 0]
     return (PREDICTIONS, REAL_TARGETS) if "numbers" in metric.supported_output_kinds else (SCORES, LABELS)
@@ -182,7 +184,7 @@ def test_metric_names_with_a_number_have_definitions_and_bounds() -> None:
 @pytest.mark.parametrize("kind", losses())
 def test_the_default_metrics_fit_their_loss(kind: str) -> None:
     loss = losses()[kind]()
-    fitting = [TargetSpec(shape, classes) for shape in ((), (4,)) for classes in (0, 2)]
+    fitting = [TargetSpec(shape, classes) for shape in ((), (2,)) for classes in (0, 2)]
     targets = next(one for one in fitting if loss.find_target_mismatch(one) is None)
     task = LearningTask(loss=loss).fill_defaults(targets)
     assert task.metric_names == loss.default_metric_names != ()

@@ -18,7 +18,7 @@ class Rotation(NestedPartition):
     """Feature shift: of N clients, client i sees its images turned by the angle at index floor(i len(angles) / N).
 
     A client's local test set has its angle. The global test set takes the angles in turn, and `domain_accuracy.90` is
-    the accuracy on those of its images that are turned by 90 degrees.
+    the accuracy on those of its images that are turned by 90 degrees. Masks and maps turn with their images.
     """
 
     kind: Literal["rotation"] = "rotation"

@@ -10,7 +10,7 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import ScenarioError
+from fedsim.core import ScenarioError, TargetSpec
 from fedsim.core.config.saved_scenarios import began_before_format, is_loading_saved_scenario
 from fedsim.data.domains import UNKNOWN_DOMAIN, ExampleDomains
 from fedsim.data.partitioned import (
@@ -85,7 +85,7 @@ def partition_arrays(
         else (convert_features_to_storage_dtype(source, arrays, "x_test", tokens=allow_token_ids), targets.y_test)
     )
     if isinstance(partition, PooledDataPartition) and partition.needs_class_labels and not targets.has_single_labels:
-        kind = "sequences of classes" if targets.num_classes else "numbers"
+        kind = TargetSpec(y.shape[1:], targets.num_classes, input_shape=x.shape[1:]).kind
         raise ScenarioError(
             f"data.partition.kind: {partition.kind} needs class labels, but the targets are {kind}; use iid or quantity"
         )
@@ -235,22 +235,22 @@ def convert_to_channels_first(arrays: Mapping[str, Array], layout: ImageLayout |
 
     Raises
     ------
-    ScenarioError : `layout` is set, but the arrays are not images with three or four axes.
+    ScenarioError : `layout` is set, but the arrays are not images or volumes.
     """
     converted = dict(arrays)
     for name in ("x", "x_test"):
         if layout is not None and name in arrays:
             for text in check_image_layout(arrays[name], name):
                 raise ScenarioError(f"data.layout: {text}")
-            if layout == "channels_last" and arrays[name].ndim == 4:
+            if layout == "channels_last" and arrays[name].ndim >= 4:
                 converted[name] = np.ascontiguousarray(np.moveaxis(arrays[name], -1, 1))
     return converted
 
 
 def check_image_layout(array: Array | ArrayHeader, name: str) -> Iterator[str]:
     """Yield an error message if `data.layout` is set for an array that does not hold images."""
-    if array.ndim not in (3, 4):
-        yield f"applies only to image arrays (3 or 4 axes), but {name} has the shape {array.shape}; remove this key"
+    if array.ndim not in (3, 4, 5):
+        yield f"applies only to image arrays (3 to 5 axes), but {name} has the shape {array.shape}; remove this key"
 
 
 def _check_features(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iterator[str]:

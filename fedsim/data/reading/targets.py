@@ -7,7 +7,7 @@ target that does not count. Anything else is a regression target.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -121,30 +121,73 @@ def convert_labels_to_regression_targets(data: Partitioned) -> Partitioned:
     """
     if not data.num_classes:
         return data
-    originals = np.arange(data.num_classes) if data.values is None else data.values
-    if originals.dtype.kind not in "iuf":
+    originals = data.values
+    if originals is not None and originals.dtype.kind not in "iuf":
         raise ScenarioError(
             f"task.loss: this loss needs numeric targets, but the targets are text, such as {str(originals[0])!r}"
         )
-    values = originals.astype(np.float32)
+    restored = map_targets(data, lambda y: (y if originals is None else originals[y]).astype(np.float32))
+    return replace(restored, num_classes=0, values=None, has_masked_targets=False)
 
-    def restore_original_values(labels: Array) -> TargetArray:
-        return labels.astype(np.float32) if data.has_masked_targets else values[labels]
 
-    y = restore_original_values(data.y)
-    test = None if data.test is None else Examples(data.test.x, restore_original_values(data.test.y))
-    for array in (y, *(() if test is None else (test.y,))):
+def mask_ignored_targets(data: Partitioned, ignored: int) -> Partitioned:
+    """Replace the target `ignored` with -100, and decide again what the other targets are.
+
+    Raises
+    ------
+    ScenarioError : the labels are text or have noise, or no target is left.
+    """
+    originals = data.values
+    if originals is not None and originals.dtype.kind not in "iuf":
+        raise ScenarioError(
+            f"task.ignore_index: the labels are text, such as {str(originals[0])!r}; number them, or remove this key"
+        )
+
+    def mask(y: Array) -> Array:
+        values = y if originals is None else originals[y]
+        return np.where(values == ignored, IGNORE_INDEX, values)
+
+    masked = replace(map_targets(data, mask), has_masked_targets=True)
+    known = [part[part != IGNORE_INDEX] for part in list_target_arrays(masked)]
+    if sum(map(len, known)) == sum(part.size for part in list_target_arrays(data)):
+        return data
+    if not all(map(len, known)):
+        raise ScenarioError(f"task.ignore_index: all training or test targets are {ignored}, so no target is left")
+    if data.clean_y is not None:
+        raise ScenarioError(
+            f"task.ignore_index: label noise treats {ignored} as a class; remove those examples instead"
+        )
+    if originals is not None:
+        labels = np.unique(np.concatenate(known))
+        numbered = map_targets(masked, lambda y: np.where(y == IGNORE_INDEX, IGNORE_INDEX, labels.searchsorted(y)))
+        return replace(numbered, num_classes=len(labels), values=labels)
+    if not all(_are_whole_numbers(part) and part.min() >= 0 for part in known):
+        return masked
+    classes = 1 + max(1, *(int(part.max()) for part in known))
+    return replace(map_targets(masked, lambda y: y.astype(np.int64, copy=False)), num_classes=classes)
+
+
+def map_targets(data: Partitioned, change: Callable[[Array], Array]) -> Partitioned:
+    """Return the data with changed training and test targets."""
+    test = None if data.test is None else Examples(data.test.x, change(data.test.y))
+    changed = replace(data, y=change(data.y), test=test)
+    for array in list_target_arrays(changed):
         array.setflags(write=False)
-    return replace(data, y=y, test=test, num_classes=0, values=None, has_masked_targets=False)
+    return changed
+
+
+def list_target_arrays(data: Partitioned) -> list[Array]:
+    """Return the training targets, and the test targets if there are any."""
+    return [data.y] if data.test is None else [data.y, data.test.y]
 
 
 def find_target_warnings(data: Partitioned) -> Iterator[str]:
     """Yield a warning for test labels that never occur in training, and for targets that look one-hot encoded."""
-    if not data.num_classes:
+    if not data.num_classes or data.y.ndim > 2:
         return
     train = data.y[data.order]
     if train.ndim == 1 and data.test is not None:
-        unseen = np.setdiff1d(data.test.y, train)
+        unseen = np.setdiff1d(data.test.y, np.append(train, IGNORE_INDEX))
         if len(unseen):
             names = (unseen if data.values is None else data.values[unseen]).tolist()
             names = [int(name) if isinstance(name, float) else name for name in names]
@@ -166,13 +209,29 @@ def require_binary_targets(data: Partitioned) -> None:
     """
     if data.num_classes:
         return
-    for part in (data.y, *(() if data.test is None else (data.test.y,))):
+    for part in list_target_arrays(data):
         outside = part[(part < 0) | (part > 1)]
+        if data.has_masked_targets:
+            outside = outside[outside != IGNORE_INDEX]
         if len(outside):
             raise ScenarioError(
                 f"task.loss: needs binary targets from 0 to 1, but a target is {outside[0]:g}; rescale the targets, "
-                "or choose another loss"
+                "choose another loss, or set task.ignore_index if this value means unknown"
             )
+
+
+def require_survival_targets(data: Partitioned, key: str) -> None:
+    """Raise ScenarioError, which names `key`, unless the targets are (event, time) and training has an event."""
+    needed = f"{key}: survival needs the two columns (event, time) as targets"
+    if data.target_shape != (2,):
+        raise ScenarioError(f"{needed}, but a target has shape {data.target_shape}")
+    for part in list_target_arrays(data):
+        is_binary = (part == 0) | (part == 1)
+        if not is_binary[:, 0].all():
+            advice = "swap the columns" if is_binary[:, 1].all() else "write 1 for an event and 0 for censoring"
+            raise ScenarioError(f"{needed}, but an event is {part[is_binary[:, 0].argmin(), 0]:g}; {advice}")
+    if not data.y[data.order, 0].any():
+        raise ScenarioError(f"{needed}, but no training example has the event 1, so there is nothing to learn")
 
 
 def _flatten_single_column_targets(y: Array) -> Array:

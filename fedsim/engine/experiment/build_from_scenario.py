@@ -30,7 +30,6 @@ from fedsim.core.numeric_rules import RULES_BY_FORMAT
 from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyData
 from fedsim.data.reading.arrays import detect_channels_last
-from fedsim.data.reading.targets import convert_labels_to_regression_targets, require_binary_targets
 from fedsim.data.server_examples import take_server_examples
 from fedsim.engine.experiment import uplink_compression
 from fedsim.engine.experiment.async_arrival_schedule import check_arrival_schedule, is_arrival_schedule_synchronous
@@ -38,6 +37,7 @@ from fedsim.engine.experiment.components import Experiment, build_environment_in
 from fedsim.engine.experiment.privacy_plan import apply_budget, check_model_is_private
 from fedsim.engine.experiment.reported_metrics import explain_missing_metric
 from fedsim.engine.experiment.robustness import check_robust_rule, choose_attackers
+from fedsim.engine.experiment.task_choice import convert_targets_for_task, move_mask_channels
 from fedsim.models import Model
 from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
@@ -52,7 +52,7 @@ from fedsim.scenario import Scenario, add_source_locations, hash_input_files
 from fedsim.scenario.checks.probe import explain_unsupported_probe
 from fedsim.scenario.plugins import explain_plugin_or_out_of_memory_error, reject_edited_plugins
 from fedsim.strategies.gossip import Gossip
-from fedsim.task import Loss, choose_default_loss
+from fedsim.task import LearningTask, Loss, choose_default_loss
 
 
 def compute_objective_weights(weights: str, num_examples: np.ndarray[Any, np.dtype[np.int64]]) -> Vector:
@@ -139,10 +139,7 @@ def convert_data_for_model(scenario: Scenario, data: ClientData) -> ClientData:
             f"model.name: {scenario.model.name} takes one array, but the inputs are a dict "
             f"({', '.join(data.input_fields.columns)}); use a custom model or `huggingface`, or give one array as x"
         )
-    if loss is not None and loss.model_output_kind == "numbers":
-        data = convert_labels_to_regression_targets(data)
-    if loss is not None and loss.model_output_kind == "yes or no":
-        require_binary_targets(data)
+    data = move_mask_channels(scenario, convert_targets_for_task(scenario.task or LearningTask(), data))
     if scenario.model.takes_token_ids and data.x.dtype != np.int64:
         raise ScenarioError(
             f"model.name: {scenario.model.name} takes token ids (int64), but the features of {scenario.data.dataset} "

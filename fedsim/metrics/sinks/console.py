@@ -58,11 +58,11 @@ class ConsoleSink(Sink):
         self._printed = (0, float("-inf"))
         self._client_notices = 0
         self._line_shown = False
-        self._notes: list[str] = []
+        self._notes: list[tuple[str, str]] = []
 
-    def add_note(self, text: str) -> None:
+    def add_note(self, text: str, style: str = "yellow") -> None:
         """Print a line under the title of the run, which has not started yet."""
-        self._notes.append(text)
+        self._notes.append((text, style))
 
     def write(self, events: Sequence[Event]) -> None:
         """Print a batch of events. On a terminal, the progress line is updated once per batch."""
@@ -71,8 +71,8 @@ class ConsoleSink(Sink):
                 case RunStarted():
                     self._start = event
                     self._print_line(format_run_start_line(event), "bold")
-                    for note in self._notes:
-                        self._print_line(note, "yellow")
+                    for note, style in self._notes:
+                        self._print_line(note, style)
                 case RoundDone():
                     self._handle_round_done(event)
                 case Evaluated():

@@ -237,10 +237,36 @@ CLIENT_FEATURES = (
         remedy="use a deeper model, such as mlp",
     ),
     Feature(
-        "the losses `bce`, `huber`, `mse` and `token_cross_entropy`",
-        lambda task: task and task.loss and task.loss.kind in ("bce", "huber", "mse", "token_cross_entropy"),
+        "the losses `bce`, `cox`, `dice`, `huber`, `mse` and `token_cross_entropy`",
+        lambda task: (
+            task
+            and task.loss
+            and not task.loss.is_custom
+            and task.loss.kind in ("bce", "cox", "dice", "huber", "mse", "token_cross_entropy")
+        ),
         lacks={"class_logits": "has other outputs"},
         name="the loss {task.loss.kind}",
+    ),
+    Feature(
+        "the loss `cox`, or a custom loss with `couples_examples`",
+        lambda task: task and task.loss and task.loss.couples_examples,
+        lacks={"example_losses": "makes the examples of a batch depend on each other"},
+        name="the loss {task.loss.kind}",
+    ),
+    Feature(
+        "`privacy: dp_sgd`",
+        lambda privacy: privacy and privacy.kind == "dp_sgd",
+        ("privacy", "kind"),
+        needs=("example_losses",),
+        name="dp_sgd",
+        remedy="clipping would not bound an example's influence, so use another task.loss, or local or central privacy",
+    ),
+    Feature(
+        "`client.accumulate`",
+        lambda client: client.accumulate > 1,
+        ("client", "accumulate"),
+        needs=("example_losses",),
+        remedy="raise client.batch_size instead",
     ),
     Feature(
         "a custom `client.work`",

@@ -14,6 +14,6 @@ def get_catalog() -> Mapping[str, type[Any]]:
     """Return the config class of each built-in loss, by the name that selects it in `task.loss`.
 
     >>> sorted(get_catalog())
-    ['bce', 'cross_entropy', 'huber', 'mse', 'token_cross_entropy']
+    ['bce', 'cox', 'cross_entropy', 'dice', 'huber', 'mse', 'token_cross_entropy']
     """
     return discover_config_classes(__name__, __path__, "kind")

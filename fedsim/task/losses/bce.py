@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Bce(ElementwiseLoss):
-    """Binary cross-entropy with logits, for binary and multi-label classification.
+    """Binary cross-entropy with logits, for binary and multi-label classification and for binary masks.
 
-    Targets are 0 or 1, of shape (n,) or (n, L), with one model output each. The loss is -y log s(output) - (1 - y)
-    log(1 - s(output)) with s(z) = 1 / (1 + exp(-z)), averaged over an example's L labels.
+    Targets lie between 0 and 1, with one model output each. The loss is -y log s(output) - (1 - y) log(1 - s(output))
+    with s(z) = 1 / (1 + exp(-z)), averaged over the targets that `task.ignore_index` does not leave out.
     """
 
     kind: Literal["bce"] = "bce"
@@ -33,14 +33,12 @@ class Bce(ElementwiseLoss):
         return binary_cross_entropy_with_logits(output, y, reduction="none")
 
     def find_target_mismatch(self, targets: TargetSpec) -> str | None:
-        """Return an error message if binary cross-entropy cannot be used with the dataset's targets, or else None.
-
-        The targets must have at most two classes and no masked entries.
-        """
-        if targets.has_masked_targets:
-            return "bce cannot leave out targets of -100; use token_cross_entropy, with two outputs per position"
+        """Return an error message if the targets have more than two classes."""
         if targets.num_classes > 2:
-            return f"bce is for targets 0 and 1, but there are {targets.num_classes} labels; use cross_entropy"
+            return (
+                f"bce is for targets 0 and 1, but there are {targets.num_classes} labels; use cross_entropy, or set "
+                "task.ignore_index to the label that means unknown"
+            )
         return None
 
     def compute_fisher_scores(self, output: Tensor) -> Tensor:

@@ -14,7 +14,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class CrossEntropy(Loss):
-    """Softmax cross-entropy, -log softmax(output)[y], for one label per example and one output per class."""
+    """Softmax cross-entropy, -log softmax(output)[y], with one output per class.
+
+    The target is one label, or a mask of labels. For masks, the outputs are (batch, classes, ...), and the loss is the
+    mean over the batch's pixels that `task.ignore_index` does not leave out.
+    """
 
     kind: Literal["cross_entropy"] = "cross_entropy"
     model_output_kind: ClassVar[OutputKind] = "classes"
@@ -37,7 +41,7 @@ class CrossEntropy(Loss):
             return "cross_entropy is for class labels, but the targets are numbers; use mse or huber for regression"
         if targets.shape:
             return (
-                f"cross_entropy needs one label per example, but a target has shape {targets.shape}; "
+                f"cross_entropy needs one label per example or per pixel, but a target has shape {targets.shape}; "
                 "use token_cross_entropy for token sequences, or bce for multi-label targets"
             )
         return None

@@ -61,10 +61,7 @@ def _compute_token_losses(output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
 
     y = trim_target_padding(output, y)
     if output.shape[:-1] != y.shape:
-        raise ValueError(
-            f"token_cross_entropy needs outputs (batch, length, vocabulary) for targets (batch, length); got outputs "
-            f"{tuple(output.shape)} and targets {tuple(y.shape)}"
-        )
+        raise ValueError("token_cross_entropy needs outputs (batch, length, vocabulary) for targets (batch, length)")
     # Flatten, because the form for (B, V, T) has no deterministic kernel on a GPU.
     losses = cross_entropy(output.flatten(0, -2), y.flatten(), reduction="none", ignore_index=IGNORE_INDEX)
     return losses.reshape(len(y), -1), (y != IGNORE_INDEX).reshape(len(y), -1).sum(1)

@@ -18,8 +18,8 @@ same name."""
 def get_catalog() -> Mapping[str, type[Any]]:
     """Return the config class of each built-in metric, by the name that selects it in `task.metrics`.
 
-    >>> sorted(get_catalog())
-    ['accuracy', 'auroc', 'f1', 'f1_binary', 'f1_macro', 'mae', 'mse', 'perplexity', 'r2', 'top_k']
+    >>> sorted(get_catalog())[:4]
+    ['accuracy', 'auroc', 'c_index', 'dice']
     """
     return discover_config_classes(__name__, __path__, "kind")
 

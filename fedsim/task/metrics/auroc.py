@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.task.loss import OutputKind
-from fedsim.task.metric import BatchStatistics, TaskMetric, are_outputs_class_scores, to_float_arrays
+from fedsim.task.metric import BatchStatistics, TaskMetric, are_outputs_class_scores, is_positive, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -39,10 +40,10 @@ class Auroc(TaskMetric):
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Return a batch's outputs and targets as arrays, because the ROC curve needs those of all examples."""
-        classes = are_outputs_class_scores(output, y)
-        return to_float_arrays(
-            output if classes else output.reshape(len(y), -1), y if classes else y.reshape(len(y), -1)
-        )
+        if are_outputs_class_scores(output, y):
+            return to_float_arrays(output, y)
+        labels = y.where(y == IGNORE_INDEX, is_positive(y).to(y.dtype))
+        return to_float_arrays(output.reshape(len(y), -1), labels.reshape(len(y), -1))
 
     def add(self, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
         """Concatenate the model outputs and the targets of two batches, because AUROC is computed over all examples."""
@@ -55,8 +56,12 @@ class Auroc(TaskMetric):
             # Apply softmax, because the logits of different examples are not comparable.
             powers = np.exp(output - output.max(axis=1, keepdims=True))
             output, y = powers / powers.sum(axis=1, keepdims=True), y[:, None] == np.arange(output.shape[1])
-        mixed = [k for k in range(y.shape[1]) if 0 < np.count_nonzero(y[:, k]) < len(y)]
-        return float(np.mean([_compute_binary_auroc(output[:, k], y[:, k]) for k in mixed])) if mixed else nan
+        areas = []
+        for scores, labels in zip(output.T, y.T, strict=True):
+            known = labels != IGNORE_INDEX
+            if 0 < np.count_nonzero(labels[known]) < known.sum():
+                areas.append(_compute_binary_auroc(scores[known], labels[known]))
+        return float(np.mean(areas)) if areas else nan
 
 
 def _compute_binary_auroc(scores: npt.NDArray[np.float64], y: npt.NDArray[Any]) -> float:

@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import nan
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 import numpy as np
 
+from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.task.loss import OutputKind
-from fedsim.task.metric import BatchStatistics, TaskMetric, are_outputs_class_scores, predict_labels, to_float_arrays
+from fedsim.task.metric import (
+    BatchStatistics,
+    TaskMetric,
+    are_outputs_class_scores,
+    is_positive,
+    predict_labels,
+    to_float_arrays,
+)
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -22,6 +31,7 @@ class F1(TaskMetric):
       that never occur and are never predicted are left out.
     - With binary cross-entropy (`bce`), it is the F1 of the positive class, averaged over the model's outputs. An
       output without actual or predicted positives scores 0.
+    - For masks, the pixels of all images are pooled for each class or channel.
 
     The two values differ for binary classification. To compare the two losses, use the metric `f1_binary` or
     `f1_macro`, whose definition does not depend on the loss.
@@ -50,14 +60,16 @@ class F1(TaskMetric):
             return to_float_arrays(
                 correct, torch.bincount(predicted, minlength=classes), torch.bincount(y, minlength=classes), 1
             )
-        is_predicted, is_actual = predicted.reshape(len(y), -1) > 0, y.reshape(len(y), -1) > 0
+        is_predicted = ((predicted > 0) & (y != IGNORE_INDEX)).reshape(len(y), -1)
+        is_actual = is_positive(y).reshape(len(y), -1)
         return to_float_arrays((is_predicted & is_actual).sum(0), is_predicted.sum(0), is_actual.sum(0), 0)
 
     def value(self, totals: BatchStatistics) -> float:
         """Return the mean F1 score over the labels, given the counts of all batches."""
         correct, predicted, actual, classes = totals
         scores = 2 * correct / np.maximum(predicted + actual, 1)
-        return float(scores[(predicted + actual > 0) | (classes == 0)].mean())
+        scores = scores[(predicted + actual > 0) | (classes == 0)]
+        return float(scores.mean()) if len(scores) else nan
 
 
 def count_positives_by_class(output: Tensor, y: Tensor) -> BatchStatistics:
@@ -68,6 +80,8 @@ def count_positives_by_class(output: Tensor, y: Tensor) -> BatchStatistics:
     import torch
 
     if not are_outputs_class_scores(output, y) and y.numel() == len(y):
-        positive = output.reshape(-1) > 0
-        output, y = torch.stack([~positive, positive], dim=1).float(), (y.reshape(-1) > 0).long()
+        known = y.reshape(-1) != IGNORE_INDEX
+        positive = output.reshape(-1)[known] > 0
+        output = torch.stack([~positive, positive], dim=1).float()
+        y = is_positive(y).reshape(-1)[known].long()
     return F1().measure(output, y)

@@ -1,0 +1,250 @@
+"""Decide a run's task from the section `task`, the targets, and the shape of the model's outputs.
+
+The model is built here only if the targets leave a choice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property
+from math import prod
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedsim.core import ClientData, ScenarioError, TargetSpec
+from fedsim.core.config.saved_scenarios import began_before_format, is_loading_saved_scenario
+from fedsim.core.model_input_fields import find_input_fields
+from fedsim.data import Partitioned
+from fedsim.data.reading.target_doubts import explain_doubtful_targets
+from fedsim.data.reading.targets import (
+    convert_labels_to_regression_targets,
+    map_targets,
+    mask_ignored_targets,
+    require_binary_targets,
+    require_survival_targets,
+)
+from fedsim.data.table import Table
+from fedsim.models.huggingface import HuggingFace
+from fedsim.models.linear_regression import LinearRegression
+from fedsim.models.modules import random_generators
+from fedsim.models.modules.building import build_model
+from fedsim.plugins.errors import PluginError
+from fedsim.scenario import Scenario
+from fedsim.task import LearningTask, Loss, choose_default_loss
+from fedsim.task.default_loss import adapt_loss
+from fedsim.task.losses.bce import Bce
+from fedsim.task.losses.cross_entropy import CrossEntropy
+from fedsim.task.losses.dice import DiceLoss
+from fedsim.task.losses.elementwise import ElementwiseLoss
+from fedsim.task.losses.token_cross_entropy import TokenCrossEntropy
+from fedsim.task.metrics import find_builtin_metric
+from fedsim.task.output_check import TaskMismatchError, describe_shapes
+from fedsim.task.scoring import Scorer
+from fedsim.task.shapes import find_class_axes, fits_elementwise
+
+
+def convert_targets_for_task(task: LearningTask, data: Partitioned) -> Partitioned:
+    """Return the data with the targets as the task reads them. Raise ScenarioError if their values do not fit."""
+    if task.ignore_index is not None:
+        data = mask_ignored_targets(data, task.ignore_index)
+    loss = task.loss or choose_default_loss(TargetSpec.from_data(data))
+    if loss.model_output_kind in ("numbers", "risk"):
+        data = convert_labels_to_regression_targets(data)
+    if loss.model_output_kind == "yes or no" or isinstance(loss, DiceLoss):
+        require_binary_targets(data)
+    if loss.model_output_kind == "risk":
+        require_survival_targets(data, "task.loss")
+    elif any(metric.supported_output_kinds == ("risk",) for metric in task.metrics or ()):
+        require_survival_targets(data, "task.metrics")
+    return data
+
+
+def move_mask_channels(scenario: Scenario, data: Partitioned) -> Partitioned:
+    """Apply `layout: channels_last` to masks and maps, unless the model or the loss expects them as they are stored."""
+    task, targets = scenario.task or LearningTask(), TargetSpec.from_data(data)
+    if getattr(scenario.data, "layout", None) != "channels_last" or not targets.pixel_axes or task.class_axis == -1:
+        return data
+    if targets.channel_axis != -1 and targets.shape[:-1] != targets.image_size:
+        return data
+    moved = map_targets(data, lambda y: np.ascontiguousarray(np.moveaxis(y, -1, 1)))
+    choice = TaskChoice(scenario, moved)
+    output, y = choice.run_model(choice.loss), choice.trial_batch[1]
+    if output is None or output.shape[2:] != y.shape[2:]:
+        return data
+    try:
+        with random_generators.restoring_generators(y.device):
+            choice.loss.compute_per_example(output, y)
+    except (PluginError, ValueError, RuntimeError):
+        return data
+    return moved
+
+
+@dataclass
+class TaskChoice:
+    """The loss and the metrics of a scenario on its loaded data, and what to tell the user about them."""
+
+    scenario: Scenario
+    data: ClientData
+
+    def __post_init__(self) -> None:
+        self._given = self.scenario.task or LearningTask()
+        self._targets = TargetSpec.from_data(self.data)
+        self._outputs: dict[int, Tensor | None] = {}
+        self._notes: list[tuple[str, str]] = []
+
+    @cached_property
+    def trial_batch(self) -> tuple[Tensor, Tensor]:
+        """Two examples."""
+        rows = self.data.rows(np.array([self.data.num_examples.argmax()]), np.zeros((1, 2), np.int64))
+        return torch.tensor(rows.x[0]), torch.tensor(rows.y[0])
+
+    def run_model(self, loss: Loss) -> Tensor | None:
+        """Return the outputs on `trial_batch` of the model as it is built for this loss, or None if that fails."""
+        units = loss.count_output_units(self._targets)
+        # A pretrained model is slow to load, and its head follows from the targets.
+        if units not in self._outputs and not isinstance(self.scenario.model, HuggingFace):
+            settings = self.scenario.model, self.data.input_shape, units, self.scenario.seed
+            try:
+                module = build_model(
+                    *settings, tokens=self._targets.has_integer_inputs, fields=find_input_fields(self.data)
+                )
+                with torch.no_grad(), random_generators.restoring_generators(torch.device("cpu")):
+                    output = module.eval()(self.trial_batch[0].clone())
+            except Exception:
+                # The evaluator reports the fault, if the model that is chosen has it too.
+                output = None
+            self._outputs[units] = output if isinstance(output, Tensor) else None
+        return self._outputs.get(units)
+
+    @cached_property
+    def loss(self) -> Loss:
+        """The given or guessed loss, in the form that fits the targets and the model."""
+        targets = self._targets
+        loss = adapt_loss(self._given.loss or self._guess_loss(), targets, self._given.class_axis)
+        if isinstance(loss, DiceLoss) or (isinstance(loss, ElementwiseLoss) and targets.pixel_axes):
+            by_pixel = replace(loss, output_channels=targets.num_channels)
+            output = self.run_model(by_pixel)
+            if output is not None and output.ndim > 2:
+                return by_pixel
+        return loss
+
+    def _guess_loss(self) -> Loss:
+        targets = self._targets
+        default = choose_default_loss(targets)
+        may_be_binary = targets.kind == "tokens" and targets.num_classes == 2
+        if targets.is_regression or (len(targets.shape) < 2 and not may_be_binary):
+            return default
+        # Asked for one output per element, a convolutional model could exhaust the memory.
+        trial = Bce(output_channels=targets.num_channels) if isinstance(default, Bce) else default
+        output = self.run_model(trial)
+        return default if output is None else self._match_loss(output)
+
+    def _match_loss(self, output: Tensor) -> Loss:
+        """Return the built-in loss that reads such outputs."""
+        targets, y = self._targets, self.trial_batch[1]
+        if targets.is_regression or not targets.shape:
+            return choose_default_loss(targets)
+        axes = find_class_axes(output.shape, y.shape, self._given.class_axis)
+        if axes[:1] == [-1] and output.shape[:-1] == y.shape:
+            return TokenCrossEntropy()
+        if axes and y.ndim > 2:
+            return adapt_loss(CrossEntropy(), targets)
+        is_elementwise = output.ndim <= y.ndim or fits_elementwise(output.shape, y.shape)
+        return Bce() if targets.num_classes <= 2 and is_elementwise else choose_default_loss(targets)
+
+    @cached_property
+    def _scorer(self) -> Scorer:
+        return Scorer(self.loss, self._targets, self._given.class_axis)
+
+    @cached_property
+    def task(self) -> LearningTask:
+        """The task without unset keys. Raises ScenarioError if a setting does not fit the targets."""
+        self._check_keys()
+        task = replace(self._given, loss=self.loss)
+        if self.loss.is_custom and task.metrics is None and (output := self.run_model(self.loss)) is not None:
+            y = self.trial_batch[1]
+            names = self.loss.default_metric_names or self._match_loss(output).default_metric_names
+            unfit = [name for name in names if not self._scorer.fits(find_builtin_metric(name), output, y)]
+            # A stored run keeps its columns.
+            if unfit and not began_before_format(4):
+                names = tuple(name for name in names if name not in unfit)
+                text = f"left out {', '.join(unfit)}, which cannot compare {describe_shapes(output, y)}"
+                self._notes.append(("task.metrics", f"{text}; list the metrics that you want"))
+            task = replace(task, metrics=tuple(map(find_builtin_metric, names)))
+        with self.explaining_guess(ScenarioError):
+            return task.fill_defaults(self._targets)
+
+    def _check_keys(self) -> None:
+        targets = self._targets
+        if self._given.ignore_index is not None and not isinstance(self.data, Partitioned):
+            advice = "return -100 as an unknown target, and give the data the attribute `has_masked_targets = True`"
+            raise ScenarioError(f"task.ignore_index: cannot change data that is generated on demand; {advice}")
+        if self._given.class_axis is not None and len(targets.shape) < 2:
+            raise ScenarioError(
+                f"task.class_axis: is for masks, but a target has shape {targets.shape}; remove this key"
+            )
+        size = tuple(targets.shape[axis] for axis in targets.pixel_axes or ())
+        crops = any(name.startswith("crop") for name in self.scenario.client.augment)
+        if crops and size not in ((), targets.image_size) and not is_loading_saved_scenario():
+            text = f"cannot crop targets of size {size} like their images of size {targets.image_size}"
+            raise ScenarioError(f"client.augment: {text}; give them one size, or only flip")
+
+    @contextmanager
+    def explaining_guess(self, kind: type[ScenarioError] = TaskMismatchError) -> Iterator[None]:
+        """Add to an error of this kind that the loss was guessed, if it was."""
+        try:
+            yield
+        except kind as error:
+            if self._given.loss is not None:
+                raise
+            doubt = self._find_doubt() or "set task.loss to choose another"
+            raise ScenarioError(f"{error}. task.loss is unset, so {self.loss.kind} was guessed: {doubt}") from error
+
+    def describe(self) -> str:
+        """Return the line that names the task and the loss."""
+        origin = " (chosen from the targets)" if self._given.loss is None else ""
+        return f"task: {self._name_task()}, loss {self.loss.kind}{origin}"
+
+    def _name_task(self) -> str:
+        targets, kind = self._targets, self.loss.model_output_kind
+        if kind == "risk" or any(metric.supported_output_kinds == ("risk",) for metric in self.task.metrics or ()):
+            return "survival"
+        if targets.is_regression and kind in ("numbers", "any"):
+            return "custom" if self._notes else "regression"
+        if self._scorer.reads_masks:
+            return "segmentation"
+        if not targets.shape:
+            return "classification"
+        is_binary = kind == "yes or no" or (kind == "any" and targets.kind == "binary labels")
+        return "multi-label classification" if is_binary else "token prediction"
+
+    def find_warnings(self) -> Iterator[tuple[str, str]]:
+        """Yield (scenario key, warning) for each doubtful reading."""
+        task, targets = self.task, self._targets
+        yield from self._notes
+        if self._given.loss is None and (doubt := self._find_doubt()):
+            yield "task.loss", f"is unset, so {self.loss.kind} was guessed: {doubt}"
+        output = self.run_model(self.loss) if self._scorer.reads_masks and task.class_axis is None else None
+        if output is not None and len(find_class_axes(output.shape, self.trial_batch[1].shape)) > 1:
+            text = f"outputs of shape {tuple(output.shape)} are read with the classes last"
+            yield "task.class_axis", f"{text}; write 1 for PyTorch's order, or -1 to confirm"
+        rotates = isinstance(self.data, Partitioned) and self.data.shift and self.data.shift.turns is not None
+        may_be_map = len(targets.shape) > 1 or targets.size in (prod(targets.image_size), prod(targets.input_shape))
+        if (rotates or self.scenario.client.augment) and may_be_map and not targets.pixel_axes:
+            text = f"moves the images but not the targets of shape {targets.shape}"
+            advice = f"if they are masks, give them the images' size {targets.image_size}"
+            yield "data.partition" if rotates else "client.augment", f"{text}; {advice}"
+
+    def _find_doubt(self) -> str | None:
+        values = getattr(self.data, "values", None)
+        if isinstance(self.scenario.model, LinearRegression) and self._targets.kind == "labels":
+            largest = self._targets.num_classes - 1 if values is None else values[-1]
+            return f"the targets, such as {largest}, are read as classes; for regression, set `task.loss: mse`"
+        if not isinstance(self.data, Partitioned):
+            return None
+        # A table warns about its own column.
+        return explain_doubtful_targets(self.data, check_gaps=not isinstance(self.scenario.data, Table))

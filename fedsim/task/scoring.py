@@ -1,0 +1,96 @@
+"""Hand a batch's outputs and targets to each metric, in the form that the metric reads."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from fedsim.core import TargetSpec
+from fedsim.core.model_input_fields import IGNORE_INDEX
+from fedsim.task.default_loss import find_channel_axis
+from fedsim.task.loss import Loss, OutputKind
+from fedsim.task.losses.dice import DiceLoss
+from fedsim.task.masked_losses import PixelCrossEntropy
+from fedsim.task.metric import BatchStatistics, TaskMetric
+from fedsim.task.metrics.overlap import OverlapMetric
+from fedsim.task.shapes import ClassAxis, find_class_axes, fits_elementwise, flatten_channels, flatten_class_scores
+from fedsim.task.token_masking import select_unmasked_tokens, trim_target_padding
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+
+@dataclass(frozen=True)
+class Scorer:
+    """Measures metrics on the outputs of a model that trains with `loss`."""
+
+    loss: Loss
+    targets: TargetSpec
+    class_axis: ClassAxis | None = None
+
+    @cached_property
+    def reads_masks(self) -> bool:
+        """Whether the targets can be segmentation masks."""
+        if isinstance(self.loss, DiceLoss | PixelCrossEntropy):
+            return True
+        return self.targets.pixel_axes is not None and self.loss.model_output_kind != "numbers"
+
+    def find_output_kinds(self, output: Tensor, y: Tensor) -> set[OutputKind]:
+        """Return what the outputs can mean, judging by the loss or else by their shape."""
+        if not self.loss.is_custom and not self.reads_masks:
+            return {self.loss.model_output_kind}
+        if fits_elementwise(output.shape, y.shape):
+            return {"numbers", "yes or no"} if self.targets.num_classes <= 2 else {"numbers"}
+        if self.targets.shape == (2,) and output.numel() == len(y):
+            return {"risk"}
+        axis = self.class_axis if self.reads_masks else -1
+        if self.targets.num_classes and find_class_axes(output.shape, trim_target_padding(output, y).shape, axis):
+            return {"classes"}
+        return set()
+
+    def fits(self, metric: TaskMetric, output: Tensor, y: Tensor) -> bool:
+        """Return whether a metric can read these outputs. A user's metric is trusted to."""
+        kinds = self.find_output_kinds(output, y)
+        return not _is_built_in(metric) or "any" in kinds or not kinds.isdisjoint(metric.supported_output_kinds)
+
+    def measure(self, metrics: Sequence[TaskMetric], output: Tensor, y: Tensor) -> list[BatchStatistics]:
+        """Return each metric's statistics of one batch."""
+        if self.reads_masks:
+            return [metric.measure(*self._arrange_masks(metric, output, y)) for metric in metrics]
+        if not metrics:
+            return []
+        inputs = self.loss.reshape_for_metrics(output, y)
+        return [metric.measure(*self._hide_unknown(metric, *inputs)) for metric in metrics]
+
+    def _arrange_masks(self, metric: TaskMetric, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+        """Return whole images for an overlap metric, and one row per pixel for other metrics of classification."""
+        kinds = self.find_output_kinds(output, y)
+        # A user's own loss and metric agree on how to read masks with a channel axis.
+        is_users_format = self.loss.is_custom and not _is_built_in(metric) and output.ndim == y.ndim
+        if "classes" in kinds and not is_users_format:
+            scores, labels = flatten_class_scores(output, y, self.class_axis)
+            if isinstance(metric, OverlapMetric):
+                return scores, labels
+            return select_unmasked_tokens(scores.transpose(1, 2), labels)
+        if "yes or no" in kinds.intersection(metric.supported_output_kinds) and _is_built_in(metric):
+            logits, masks = flatten_channels(output, y, find_channel_axis(self.targets, self.class_axis))
+            if isinstance(metric, OverlapMetric):
+                return logits, masks
+            return logits.transpose(1, 2).flatten(0, 1), masks.transpose(1, 2).flatten(0, 1)
+        return self._hide_unknown(metric, *self.loss.reshape_for_metrics(output, y))
+
+    def _hide_unknown(self, metric: TaskMetric, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+        """Keep only the known targets, unless the metric leaves out the others itself."""
+        if not self.targets.has_masked_targets or output.shape != y.shape:
+            return output, y
+        if _is_built_in(metric) and "yes or no" in metric.supported_output_kinds:
+            return output, y
+        known = y != IGNORE_INDEX
+        shape = (-1, *[1] * (y.ndim - 1))
+        return output[known].view(shape), y[known].view(shape)
+
+
+def _is_built_in(metric: TaskMetric) -> bool:
+    return type(metric).measure.__module__.startswith("fedsim.task.metrics.")
