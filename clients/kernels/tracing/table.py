@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from enum import Enum
 from typing import Any, Literal
 
-from torch import Tensor
+from torch import Tensor, nn
 
 Pair = tuple[int, int]
 Shape = tuple[int, ...]
@@ -86,6 +87,15 @@ class GroupNorm:
     eps: float
 
 
+@dataclass(frozen=True, eq=False)
+class LayerNorm:
+    """Layer normalization of a flat input."""
+
+    weight: Tensor | None
+    bias: Tensor | None
+    eps: float
+
+
 @dataclass(frozen=True)
 class Add:
     """The sum of two values of one shape."""
@@ -121,6 +131,7 @@ class Other:
     """A known function of each example, without parameters or state, that only autograd differentiates."""
 
     function: Callable[[Tensor], Tensor]
+    elementwise: bool = False
 
 
 Operation = (
@@ -131,6 +142,7 @@ Operation = (
     | Dropout
     | BatchNorm
     | GroupNorm
+    | LayerNorm
     | Add
     | Subsample
     | PadChannels
@@ -138,6 +150,38 @@ Operation = (
     | LogSoftmax
     | Other
 )
+
+
+@dataclass(frozen=True, eq=False)
+class Call:
+    """An operation as the user wrote it: a layer's class, a function or a method's name, and what follows the input."""
+
+    spelling: Any
+    module: nn.Module | None
+    args: tuple[Any, ...]
+    kwargs: Mapping[str, Any]
+
+    def read(self, **defaults: Any) -> list[Any]:
+        """Return the options that `defaults` names in the order of the function's arguments."""
+        if self.module is not None:
+            return [getattr(self.module, name) for name in defaults]
+        given = {**defaults, **dict(zip(defaults, self.args, strict=False)), **self.kwargs}
+        return [given[name] for name in defaults]
+
+    def __call__(self, x: Tensor) -> Tensor:
+        function = getattr(Tensor, self.spelling) if isinstance(self.spelling, str) else self.module or self.spelling
+        y: Tensor = function(x, *self.args, **self.kwargs)
+        return y
+
+
+class Idiom(Enum):
+    """A way of writing `forward` that leaves no layer in the table."""
+
+    ATTRIBUTE = "self.weight"
+    DICT_OUTPUT = "return {'logits': x}"
+    LEN = "len(x)"
+    SIZE_ARITHMETIC = "x.size(1) // 2"
+    SIZE_AS_OPTION = "avg_pool2d(x, x.size(3))"
 
 
 @dataclass(frozen=True)
@@ -148,18 +192,22 @@ class Layer:
     inputs: tuple[int, ...]
     shape: Shape
     name: str
+    call: Call | None = None
+    """None for a sum, and for the reshape that ends a mean."""
 
 
 @dataclass(frozen=True)
 class Table:
     """A module's layers in the order in which they run.
 
-    `submodules` gives the input and the output value of each submodule that runs once, by its name.
+    `submodules` gives the input and the output value of each submodule that runs once, by its name. `spellings` holds
+    the spelling of every call, and every `Idiom`.
     """
 
     input_shape: Shape
     layers: tuple[Layer, ...]
     submodules: Mapping[str, Pair] = field(default_factory=dict)
+    spellings: frozenset[object] = frozenset()
 
     def get_shape(self, value: int) -> Shape:
         return self.layers[value - 1].shape if value else self.input_shape

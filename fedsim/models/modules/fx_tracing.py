@@ -19,6 +19,7 @@ def trace(
     records_len: bool = False,
     records_buffers: bool = False,
     is_leaf: Callable[[nn.Module], bool] | None = None,
+    tracer: SingleThreadTracer | None = None,
 ) -> fx.Graph:
     """Trace a module's forward pass with torch.fx, and return its graph.
 
@@ -29,7 +30,7 @@ def trace(
     """
     # The standard tracer would intercept all modules in the process, including one that another thread is evaluating.
     with _TRACING, _recording_len(module) if records_len else nullcontext():
-        tracer = _SingleThreadFxTracer(is_leaf)
+        tracer = tracer or SingleThreadTracer(is_leaf)
         tracer.proxy_buffer_attributes = records_buffers
         return tracer.trace(module)
 
@@ -41,7 +42,7 @@ def _recording_len(module: nn.Module) -> Iterator[None]:
     for part in module.modules():
         forward = type(part).forward
         if isfunction(forward) and "len" in forward.__code__.co_names and "len" not in forward.__globals__:
-            forward.__globals__["len"] = lambda value: value.size(0) if isinstance(value, fx.Proxy) else len(value)
+            forward.__globals__["len"] = _record_len
             scopes.append(forward.__globals__)
     try:
         yield
@@ -50,13 +51,25 @@ def _recording_len(module: nn.Module) -> Iterator[None]:
             del scope["len"]
 
 
-class _SingleThreadFxTracer(fx.Tracer):
+def _record_len(value: Any) -> Any:
+    if not isinstance(value, fx.Proxy):
+        return len(value)
+    size = value.size(0)
+    size.node.meta["is_len"] = True
+    return size
+
+
+class SingleThreadTracer(fx.Tracer):
     """A torch.fx tracer that records only the calls made by the thread that created it."""
 
     def __init__(self, is_leaf: Callable[[nn.Module], bool] | None = None) -> None:
         super().__init__()
         self._thread = threading.get_ident()
         self._is_leaf = is_leaf
+
+    def is_own_thread(self) -> bool:
+        """Return whether the caller is the thread that is traced."""
+        return threading.get_ident() == self._thread
 
     def is_leaf_module(self, m: nn.Module, module_qualified_name: str) -> bool:
         """Return whether a submodule's call is recorded as one operation."""
@@ -66,6 +79,6 @@ class _SingleThreadFxTracer(fx.Tracer):
         self, m: nn.Module, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
         """Record a layer's call in the torch.fx graph. A call from another thread runs without being recorded."""
-        if threading.get_ident() != self._thread:
+        if not self.is_own_thread():
             return forward(*args, **kwargs)
         return super().call_module(m, forward, args, kwargs)
