@@ -32,6 +32,10 @@ ROOT = Path(__file__).parents[1]
 WIDTHS = (1280, 390)
 THEMES: tuple[Literal["light", "dark"], ...] = ("light", "dark")
 CHROMIUM = os.environ.get("FEDSIM_TEST_CHROMIUM", "/usr/bin/chromium")
+CHROMIUM_OPTIONS = (
+    "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run",
+    "--disable-background-networking", "--disable-component-update", "--disable-sync",
+)  # fmt: skip
 SETUP_COMMANDS = (
     "new mine",
     "compare mine.yaml --strategies fedavg,fedstale:beta=0.5,fedvarp --seeds 3 --set rounds=60 --out runs/three -q",
@@ -112,7 +116,7 @@ def main() -> None:
     out.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as folder, sync_playwright() as playwright:
         os.chdir(folder)
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--headless", "--no-sandbox"])
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=CHROMIUM_OPTIONS)
         for command in SETUP_COMMANDS:
             assert fedsim(shlex.split(command)) == 0, command
         written = {path.stem: path.name for path in Path().glob("*.html")} | {
@@ -124,7 +128,7 @@ def main() -> None:
             runs = {Path(row.folder).name: row.run for row in store.runs()}
             three = "&".join(f"run={row.run}" for row in store.runs() if "three" in row.folder)
             pages = {
-                "list": ("", "tr[data-run]"),
+                "list": ("", ".overview .heatmaplayer image"),
                 "run": (f"#/runs/{runs['one']}", ".heatmaplayer image"),
                 "run-gossip": (f"#/runs/{runs['gossip']}", ".scatterlayer .trace"),
                 "compare": (f"#/compare?{three}", "#differences"),

@@ -6,6 +6,7 @@ averaged only if they differ in nothing but the seed.
 
 from __future__ import annotations
 
+import os
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -65,7 +66,13 @@ def _list_later_defaults() -> frozenset[tuple[str, str]]:
     return frozenset(pair for flat in defaults for pair in flat.items())
 
 
-@lru_cache(maxsize=10_000)
+@lru_cache(maxsize=2_000)  # Thousands of runs then share their pairs.
+def _keep_if_relevant(setting: tuple[str, str]) -> tuple[str, str] | None:
+    key, value = setting
+    is_irrelevant = key.partition(".")[0] in _IRRELEVANT_SECTIONS or key in _IRRELEVANT_KEYS
+    return None if is_irrelevant or value == "null" or _is_later_default(key, value) else setting
+
+
 def _is_later_default(key: str, value: str) -> bool:
     names = key.split(".")
     return any((".".join(names[start:]), value) in _list_later_defaults() for start in range(len(names)))
@@ -136,12 +143,7 @@ class RecordedRun:
     @cached_property
     def signature(self) -> frozenset[tuple[str, str]]:
         """The settings that repeats of one experiment share."""
-        return frozenset(
-            (key, value)
-            for key, value in self.settings.items()
-            if key.partition(".")[0] not in _IRRELEVANT_SECTIONS and key not in _IRRELEVANT_KEYS
-            if value != "null" and not _is_later_default(key, value)
-        )
+        return frozenset(filter(None, map(_keep_if_relevant, self.settings.items())))
 
     @cached_property
     def _method_parts(self) -> Mapping[str, MethodPart]:
@@ -228,7 +230,8 @@ def shorten_key(key: str) -> str:
     return {"alpha": "α", "beta": "β", "gamma": "γ", "rho": "ρ", "proximal_mu": "μ"}.get(name, name)
 
 
-def _sort_naturally(value: str) -> tuple[bool, float, list[Any]]:
+def sort_naturally(value: str) -> tuple[bool, float, list[Any]]:
+    """Return a sort key that puts FedAvg first, and orders numbers by value, also inside a text."""
     try:
         return True, float(value), []
     except ValueError:
@@ -252,6 +255,13 @@ class RunSet:
             self._keep_matching(self.check_key(key, "--where"), {format_setting(value) for value in values})
         self._curves: dict[RunMetricKey, Series] = {}
         self._read_metrics: set[str] = set()
+
+    @classmethod
+    def from_runs(cls, store: Store | None, runs: Iterable[RecordedRun]) -> RunSet:
+        """Collect runs whose settings may be parsed already."""
+        collected = cls(store, ())
+        collected.runs = list(runs)
+        return collected
 
     def _keep_matching(self, key: str, wanted: set[str]) -> None:
         def spell(run: RecordedRun) -> set[str]:
@@ -349,7 +359,7 @@ class RunSet:
             for index, (key, value) in enumerate(zip(keys, place, strict=True)):
                 planned = (run.position for run in runs if run.entry and (key == METHOD or key in run.entry.setting))
                 first[index, value] = min([first.get((index, value), np.inf), *planned])
-        return sorted(groups, key=lambda place: [(first[pair], _sort_naturally(pair[1])) for pair in enumerate(place)])
+        return sorted(groups, key=lambda place: [(first[pair], sort_naturally(pair[1])) for pair in enumerate(place)])
 
     def name_series(self, shown: Sequence[str] = ()) -> dict[str, str]:
         """Return a short label by run id: the method, and what else sets the run apart, except the keys `shown`."""
@@ -473,15 +483,15 @@ def is_fraction(metric: str, values: Iterable[float]) -> bool:
 
 
 def _attach_plan_entries(rows: Sequence[RunRow]) -> Iterator[RecordedRun]:
-    places: dict[Path, dict[str, tuple[PlanEntry, int]]] = {}
+    places: dict[str, dict[str, tuple[PlanEntry, int]]] = {}
     count = 0
     for row in rows:
-        folder = Path(row.folder)
-        if row.folder and folder.parent not in places:
-            plan = read_plan(folder.parent)
-            places[folder.parent] = {name: (entry, count + k) for k, (name, entry) in enumerate(plan.items())}
+        study, name = os.path.split(row.folder)
+        if row.folder and study not in places:
+            plan = read_plan(Path(study))
+            places[study] = {folder: (entry, count + k) for k, (folder, entry) in enumerate(plan.items())}
             count += len(plan)
-        yield RecordedRun(row, *places.get(folder.parent, {}).get(folder.name, (None, 0)))
+        yield RecordedRun(row, *places.get(study, {}).get(name, (None, 0)))
 
 
 def _read_csv(run: RecordedRun) -> dict[str, Series]:

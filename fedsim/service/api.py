@@ -10,17 +10,20 @@ from typing import Annotated, Any, Literal
 from fastapi import APIRouter, Depends, HTTPException, Query, Request, Response
 from fastapi.responses import JSONResponse, PlainTextResponse, StreamingResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
+from pydantic import StringConstraints
 
 from fedsim.analysis import per_client
 from fedsim.analysis.client_graph import ClientGraph, read_client_graph
 from fedsim.analysis.participation import compute_participation_grid, summarize_client_participation
 from fedsim.analysis.run_grouping import find_distinguishing_settings
+from fedsim.analysis.run_set import RunSet
 from fedsim.core import ScenarioError
 from fedsim.metrics.csv_escaping import escape_spreadsheet_formula
 from fedsim.metrics.event_json import to_json_types
-from fedsim.service import dashboard_live_updates, run_comparison
+from fedsim.service import dashboard_live_updates, run_comparison, run_groups
 from fedsim.service.errors import API_ERRORS, FORBIDDEN_ERROR, NOT_FOUND_ERROR, declare_error_responses_as_json
 from fedsim.service.run_event_schemas import EventBatch
+from fedsim.service.run_index import RunIndex
 from fedsim.store import queries
 from fedsim.store.database import Store
 from fedsim.store.run_ownership import RunOwnershipError
@@ -30,6 +33,8 @@ MAX_STREAMS = 100
 MAX_COMPARED_RUNS = 200
 
 Points = Annotated[int, Query(ge=4, le=2_000, description="Maximum number of points per curve")]
+Name = Annotated[str, StringConstraints(max_length=300, pattern=r"^[^\x00]*$")]
+Condition = Annotated[str, StringConstraints(max_length=1_000, pattern=run_groups.CONDITION)]
 RoundNumber = Annotated[int, Query(ge=0, le=10**9)]
 
 
@@ -73,6 +78,7 @@ def build_routes(state: ServiceState) -> APIRouter:
     """Return the FastAPI router with all routes under /api."""
     router = APIRouter(prefix="/api", responses=API_ERRORS)
     _add_multi_run_routes(router, state)
+    _add_group_routes(router, state)
     _add_single_run_routes(router, state)
     _add_client_statistics_routes(router, state)
     _add_live_update_routes(router, state)
@@ -197,6 +203,41 @@ def _add_multi_run_routes(router: APIRouter, state: ServiceState) -> None:
             except RunOwnershipError as error:
                 raise HTTPException(403, str(error)) from error
         return {"recorded": len(decoded)}
+
+
+def _add_group_routes(router: APIRouter, state: ServiceState) -> None:
+    index = RunIndex(state.store)
+
+    @router.get("/groups")
+    def groups(
+        text: Annotated[Name, Query(description="Search text, as for /api/runs")] = "",
+        status: Name = "",
+        tag: Name = "",
+        where: Annotated[
+            tuple[Condition, ...],
+            Query(max_length=50, description="Conditions such as client.lr<0.1; several = on one key are alternatives"),
+        ] = (),
+        by: Annotated[
+            tuple[Name, ...],
+            Query(max_length=20, description="Keys to group by, or `run`; by default, all settings but the seed"),
+        ] = (),
+        column: Annotated[tuple[Name, ...], Query(max_length=50, description="A key, or metric:NAME")] = (),
+        sort: Annotated[Name, Query(description="A key or metric:NAME, after a minus for descending order")] = "",
+        limit: Annotated[int, Query(ge=1, le=500)] = 50,
+        offset: Annotated[int, Query(ge=0, le=10**9)] = 0,
+    ) -> Response:
+        """List groups of runs, with the mean and the standard deviation of the runs' last values."""
+        view = run_groups.ListView(RunFilter(text, status=status, tag=tag or None), where, by, column, sort)
+        return JSONResponse(run_groups.RunList(index, view).to_json(offset, limit))
+
+    @router.get("/groups/curves")
+    def group_curves(
+        run: Annotated[list[Name], Query(max_length=MAX_COMPARED_RUNS, description="The ids of one group's runs")],
+        metric: Annotated[list[Name], Query(max_length=10)],
+        points: Points = 200,
+    ) -> Response:
+        """Return a group's mean curve by metric, with a band of one standard deviation."""
+        return JSONResponse(run_groups.build_row_curves(RunSet(state.store, state.store.runs(run)), metric, points))
 
 
 def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:

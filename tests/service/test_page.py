@@ -32,6 +32,7 @@ OPTIONS = (
 WIDE, PHONE = {"width": 1280, "height": 860}, {"width": 390, "height": 844}
 SCRIPT = "<script>document.title = 'taken over'</script><img src=x onerror=\"document.title='taken over'\">"
 CLIENTS = 40
+EACH_RUN = "#/?by=run&charts=off"
 FITS = "document.documentElement.scrollWidth <= innerWidth"
 BUSY_MS = 120_000
 """A busy machine may take its time to load a chart."""
@@ -186,7 +187,7 @@ def test_a_new_round_appears_without_reload(
     page: Page, site: str, site_store: Store, shoot: Callable[[str], None]
 ) -> None:
     run = add_run(site_store, 60, detailed=True)
-    page.goto(f"{site}/#/")
+    page.goto(f"{site}/{EACH_RUN}")
     page.get_by_role("link", name=f"digits {run}").click()
     expect(page.locator("#round")).to_have_text("60")
     page.evaluate("window.stayed = true")
@@ -262,7 +263,9 @@ def test_a_gossip_run_shows_its_graph(page, site, site_store, shoot):
 
 def test_a_plugins_metric_gets_a_panel(page, site, site_store, shoot):
     run = add_run(site_store, 10)
-    site_store.write([Evaluated(run=run, round=r, values={"backdoor_success": r / 20}) for r in (5, 10)])
+    site_store.write([Evaluated(run=run, round=r, values={"hits": r / 20}) for r in (5, 10)])
+    declared = {"hits": {"title": "backdoor success", "shown_in": ["chart"], "over_rounds": "final"}}
+    site_store.write([RunEnded(run=run, status="completed", summary={"declared_metrics": declared})])
     page.goto(f"{site}/#/runs/{run}")
     expect(page.locator("section[aria-label='Backdoor success'] .scatterlayer .trace")).to_have_count(1)
     shoot("plugin")
@@ -290,7 +293,7 @@ def test_markup_in_a_name_stays_text(page: Page, site: str, site_store: Store) -
 
 
 def test_two_runs_are_overlaid_and_the_axis_switches(page: Page, site: str, shoot: Callable[[str], None]) -> None:
-    page.goto(f"{site}/#/")
+    page.goto(f"{site}/{EACH_RUN}")
     for strategy in ("fedavg", "fedstale"):
         page.get_by_label(f"Compare digits {strategy}, seed 1").check()
     page.get_by_role("button", name="Compare 2 runs").click()
@@ -318,10 +321,10 @@ def test_all_runs_give_a_table_for_a_paper(
         start = replace(run_started(f"r{run}", strategy=strategy, seed=seed, wall_time=float(run)), scenario=text)
         curve = [Evaluated(run=f"r{run}", round=r, values={"test_accuracy": r * (2 + run) / 20}) for r in (0, 1, 2)]
         store.write([start, *curve, RunEnded(run=f"r{run}", status="completed")])
-    page.goto(f"{address}/#/")
-    expect(page.locator("td.setting")).to_have_text(["1", "1", "0.1", "0.1"] * 2)
+    page.goto(f"{address}/#/?charts=off")
+    expect(page.locator("td.setting + td.setting")).to_have_text(["1", "0.1"] * 2)
     page.get_by_role("button", name="Select all", exact=True).click()
-    expect(page.locator("tr[data-chosen]")).to_have_count(8)
+    expect(page.locator("tr[data-chosen]")).to_have_count(4)
     shoot("settings")
     page.get_by_role("button", name="Compare 8 runs").click()
     expect(page.locator("#results tbody td")).to_have_text(["25.0 ± 7.1", "45.0 ± 7.1", "65.0 ± 7.1*", "85.0 ± 7.1*"])
@@ -433,7 +436,7 @@ def test_pages_and_reports_pass_accessibility_checks(page: Page, site: str, site
 
 
 def test_a_new_run_appears_in_the_list(address: str, page: Page, filled: Store, shoot: Callable[[str], None]) -> None:
-    page.goto(address)
+    page.goto(f"{address}/{EACH_RUN}")
     expect(page.locator("tr[data-run]")).to_have_count(7)
     filled.write([run_started("new", name=SCRIPT)])
     expect(page.locator("tr[data-run]")).to_have_count(8)
@@ -442,12 +445,7 @@ def test_a_new_run_appears_in_the_list(address: str, page: Page, filled: Store, 
     tags.add_tag(filled, ["new"], "archived")
     page.reload()
     expect(page.locator("tr[data-run]")).to_have_count(7)
-    numbers = page.locator("tr[data-run='fedstale-3']")
-    for column, words in (("strategy", "FedStale"), ("seed", "3"), ("spark", "%")):
-        expect(numbers.locator(f"td.{column}")).to_be_visible()
-        expect(numbers.locator(f"td.{column}")).to_contain_text(words)
-    page.get_by_label("Select all runs of pair").first.click()
-    expect(page.get_by_role("button", name="Compare 6 runs")).to_be_enabled()
+    expect(page.locator("tr[data-run='fedstale-3'] td.setting")).to_have_text(["FedStale", "3", "pair"])
     shoot("list")
     page.locator("#filter").fill("PAPER pair")
     expect(page.locator("tr[data-run]")).to_have_count(1)
@@ -458,7 +456,7 @@ def test_a_new_run_appears_in_the_list(address: str, page: Page, filled: Store, 
 
 
 def test_dashboard_works_with_the_keyboard(address: str, page: Page, filled: Store) -> None:
-    page.goto(address)
+    page.goto(f"{address}/{EACH_RUN}")
     expect(page.locator("tr[data-run]")).to_have_count(7)
     page.keyboard.press("/")
     expect(page.locator("#filter")).to_be_focused()
@@ -492,5 +490,5 @@ def test_login_form_accepts_only_a_valid_token(browser: Browser, filled: Store) 
         expect(page.get_by_role("alert")).to_contain_text("not valid")
         page.get_by_label("Token").fill(TOKEN)
         page.get_by_role("button", name="Sign in").click()
-        expect(page.locator("tr[data-run]")).to_have_count(7)
+        expect(page.locator(".runs tbody tr")).to_have_count(3)
         page.close()

@@ -1,5 +1,5 @@
 // Plotly charts in the colors of the current theme. Plotly is loaded when the first chart is drawn.
-import { h, downloadFile } from "./dom.js";
+import { h, svg, downloadFile } from "./dom.js";
 
 const COLORS = 8; // defined in look.css for both themes; curves also differ in their dash pattern
 const DASHES = ["solid", "dash", "dot", "dashdot", "longdash", "longdashdot", "solid", "dash"];
@@ -10,6 +10,12 @@ export const color = (k) => cssVariable(`--c${k % COLORS}`);
 export const dash = (k) => DASHES[(k + 3 * Math.floor(k / DASHES.length)) % DASHES.length];
 export const cssVariable = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 export const escapeLabel = (text) => String(text).replaceAll("&", "&amp;").replaceAll("<", "&lt;"); // Plotly interprets HTML tags in labels
+
+// A sample of the line style `k`, for a legend outside the chart.
+export function lineSample(k) {
+  const pattern = { solid: "none", dash: "6 3", dot: "2 3", dashdot: "6 3 2 3", longdash: "9 3", longdashdot: "9 3 2 3" }[dash(k)];
+  return svg("svg", { width: "22", height: "8", "aria-hidden": "true" }, svg("line", { x1: "0", x2: "22", y1: "4", y2: "4", stroke: `var(--c${k % COLORS})`, "stroke-width": "3", "stroke-dasharray": pattern }));
+}
 
 export function withOpacity(hex, opacity) {
   const parts = [1, 3, 5].map((k) => parseInt(hex.slice(k, k + 2), 16));
@@ -37,7 +43,8 @@ export function destroyCharts() {
 
 // A card with one chart. `make()` returns {traces, layout} and is called again when the data or the theme changes.
 export class Chart {
-  constructor({ title, hint, className = "", log = null, file, rows }, make) {
+  constructor({ title, hint, className = "", log = null, file, rows, hasOutsideLegend = false }, make) {
+    this.hasOutsideLegend = hasOutsideLegend;
     this.make = make;
     this.log = Boolean(log);
     this.busy = false;
@@ -58,6 +65,7 @@ export class Chart {
   }
 
   async refresh() {
+    if (this.node.closest("[hidden]")) return;
     if (this.busy) return void (this.needsRefresh = true);
     this.busy = true;
     try {
@@ -98,7 +106,9 @@ export class Chart {
   async download(file) {
     const Plotly = await plotly();
     const [width, height] = [Math.max(900, this.plot.clientWidth), Math.max(420, this.plot.clientHeight)];
-    await Plotly.downloadImage(this.plot, { format: "png", scale: 2, width, height, filename: file });
+    // The page may hold the legend, but a picture needs its own.
+    const withLegend = () => ({ data: this.plot.data.map((trace) => ({ ...trace, showlegend: !trace.fill })), layout: { ...this.plot.layout, showlegend: true, legend: {} } });
+    await Plotly.downloadImage(this.hasOutsideLegend ? withLegend() : this.plot, { format: "png", scale: 2, width, height, filename: file });
   }
 }
 
@@ -131,7 +141,8 @@ function logAxis(traces) {
 
 function csv(rows) {
   const cell = (value) => (typeof value === "string" && /[",\n]/.test(value) ? `"${value.replaceAll('"', '""')}"` : (value ?? ""));
-  return rows.map((row) => row.map(cell).join(",") + "\n").join("");
+  const asText = (value) => (typeof value === "string" && /^[=+\-@\t\r]/.test(value) ? `'${value}` : value); // not a formula
+  return rows.map((row) => row.map(asText).map(cell).join(",") + "\n").join("");
 }
 
 export function line(x, y, name, k, more = {}) {

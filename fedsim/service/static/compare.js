@@ -1,7 +1,7 @@
 // The comparison page: curves, bands over seeds, and paired differences.
-import { Chart, band, color, dash, line } from "./charts.js";
-import { fetchJson, errorNotice, h, showConnectionState, buildQuery, svg } from "./dom.js";
-import { metricName, formatNumber, metricTitle, valueFormat } from "./format.js";
+import { Chart, band, line, lineSample } from "./charts.js";
+import { fetchJson, errorNotice, h, showConnectionState, buildQuery } from "./dom.js";
+import { addTitles, metricName, formatNumber, metricTitle, valueFormat } from "./format.js";
 import { selectedRuns } from "./list.js";
 import { resultsTable } from "./results.js";
 
@@ -27,6 +27,7 @@ export function showCompare(main, params) {
     const found = await Promise.allSettled(ids.map((id) => fetchJson(`/api/runs/${encodeURIComponent(id)}`)));
     if (closed) return;
     const runs = found.filter((one) => one.status === "fulfilled").map((one) => one.value.content);
+    for (const run of runs) addTitles(run.summary.declared_metrics ?? {});
     if (!params.has("metric")) runs.sort((one, other) => one.started - other.started);
     const lost = found.find((one) => one.status === "rejected");
     if (!runs.length) return main.replaceChildren(errorNotice(lost.reason, start), h("p", {}, h("a", { href: "#/" }, "All runs")));
@@ -129,9 +130,7 @@ function draw(result, view) {
 
 // A legend chip for one group: its line style, its number of runs, and a button to remove it.
 function chip(group, remove) {
-  const k = group.style;
-  const pattern = { solid: "none", dash: "6 3", dot: "2 3", dashdot: "6 3 2 3", longdash: "9 3", longdashdot: "9 3 2 3" }[dash(k)];
-  const mark = svg("svg", { width: "22", height: "8", "aria-hidden": "true" }, svg("line", { x1: "0", x2: "22", y1: "4", y2: "4", stroke: color(k), "stroke-width": "3", "stroke-dasharray": pattern }));
+  const mark = lineSample(group.style);
   const seeds = group.runs.length > 1 ? `${group.runs.length} runs` : `seed ${group.seeds[0]}`;
   const excluded = group.not_counted ? `, excluded: ${group.not_counted}` : "";
   const drop = h("button", { type: "button", "aria-label": `Remove ${group.title}`, onclick: () => remove(group.runs) }, "×");

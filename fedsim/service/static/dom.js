@@ -22,6 +22,13 @@ function fill(node, attributes) {
   return node;
 }
 
+// Replace a node's children. The focus stays on the control with the same `data-key`.
+export function redraw(node, ...children) {
+  const key = node.contains(document.activeElement) && document.activeElement.dataset.key;
+  node.replaceChildren(...children);
+  if (key) [...node.querySelectorAll("[data-key]")].find((one) => one.dataset.key === key)?.focus({ preventScroll: true });
+}
+
 export function announce(text) {
   document.getElementById("announce").textContent = text;
 }

@@ -57,7 +57,7 @@ const titles = new Map(Object.entries(TITLES));
 
 // Learn the titles of custom metrics, which only their runs know.
 export function addTitles(metrics) {
-  for (const [name, { title }] of Object.entries(metrics)) titles.set(name, title);
+  for (const [name, metric] of Object.entries(metrics)) if (metric?.title) titles.set(name, String(metric.title));
 }
 
 export function metricName(metric) {

@@ -25,7 +25,7 @@ function toggleTheme() {
 const preferredTheme = () => localStorage.getItem("theme") ?? (prefersDark.matches ? "dark" : "light");
 
 function route() {
-  const [path, search = ""] = location.hash.replace(/^#/, "").split("?");
+  const [path, search = ""] = location.hash.replace(/^#/, "").split(/\?(.*)/s);
   const params = new URLSearchParams(search);
   closePage();
   destroyCharts();
@@ -40,7 +40,7 @@ function route() {
   }
   if (run) closePage = showRun(main, run[1]);
   else if (page === "compare") closePage = showCompare(main, params);
-  else if (page === "list") closePage = showList(main);
+  else if (page === "list") closePage = showList(main, params);
   else {
     closePage = () => {};
     main.replaceChildren(h("div", { className: "card empty" }, h("h1", {}, "There is no such page"), h("p", {}, h("a", { href: "#/" }, "All runs"))));

@@ -1,0 +1,266 @@
+"""The dashboard's list: runs that are filtered, grouped and sorted by their settings and metrics.
+
+*Repeats* are the runs of one study that differ only in the seed. A row holds repeats, or pools those that share the
+values of some keys. Besides the keys of `RunSet`, there are `study`, `status` and `run`.
+"""
+
+from __future__ import annotations
+
+import operator
+import re
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from math import isfinite, nan
+from typing import Any
+
+import numpy as np
+
+from fedsim.analysis.confidence_bands import compute_confidence_band
+from fedsim.analysis.results import Results
+from fedsim.analysis.run_set import METHOD, NO_VALUE, RecordedRun, RunSet, list_axes, shorten_key, sort_naturally
+from fedsim.metrics.declarations import select_metrics
+from fedsim.metrics.registry import get_metric_bounds
+from fedsim.scenario.paper_names import format_setting
+from fedsim.service.curve_downsampling import select_downsampled_indices
+from fedsim.service.run_comparison import MAX_SETTING_COLUMNS, to_json_list
+from fedsim.service.run_index import RunIndex
+from fedsim.store import queries
+from fedsim.store.search import RunFilter, find_runs
+
+CONDITION = r"^([^=!<>]+)(!=|<=|>=|=|<|>)(.*)$"
+METRIC_PREFIX = "metric:"
+_COMPARISONS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
+_OWN_KEYS = (METHOD, "study", "status", "name", "seed")
+MAX_METRIC_COLUMNS = 3
+MAX_SUGGESTIONS = 50
+SAMPLE_SIZE = 100
+"""The default columns follow from this many of the newest repeats."""
+
+Runs = list[RecordedRun]
+
+
+@dataclass(frozen=True)
+class ListView:
+    """What the list shows. `GET /api/groups` describes the fields."""
+
+    search: RunFilter
+    where: Sequence[str] = ()
+    by: Sequence[str] = ()
+    columns: Sequence[str] = ()
+    sort: str = ""
+
+
+def _split(runs: Iterable[RecordedRun], key: Callable[[RecordedRun], Hashable]) -> list[Runs]:
+    parts: dict[Hashable, Runs] = {}
+    for run in runs:
+        parts.setdefault(key(run), []).append(run)
+    return list(parts.values())
+
+
+def _pick_averaged(results: Results) -> Runs:
+    """Return the runs in a row's numbers and curves. Unsuccessful runs are shown only if none succeeded."""
+    picked = results.counted if any(results.counted.values()) else results.drawn
+    return [run for seeds in picked.values() for run in seeds.values()]
+
+
+def _collect(runs: RunSet, repeats: Iterable[Runs]) -> Results:
+    return Results(runs, {members[0].row.run: members for members in repeats})
+
+
+class RunList:
+    """The rows of one view."""
+
+    def __init__(self, index: RunIndex, view: ListView) -> None:
+        self._store, self._view = index.store, view
+        known = index.read()
+        self._matches = {known[match.run]: match for match in find_runs(index.store, view.search) if match.run in known}
+        self._studies = {run: match.group for run, match in self._matches.items()}
+        self._all_repeats = RunSet.from_runs(index.store, self._matches).group_repeats()
+        self._repeat_of = {run: number for number, runs in enumerate(self._all_repeats) for run in runs}
+        self._runs = RunSet.from_runs(index.store, self._filter(list(self._matches)))
+
+    def _get_value(self, run: RecordedRun, key: str) -> str:
+        own = {"study": self._studies[run], "status": run.row.status, "run": run.row.run}
+        return (own[key] if key in own else run.get_value(key)) or NO_VALUE
+
+    def _filter(self, runs: Runs) -> Runs:
+        conditions = [parts.groups() for text in self._view.where if (parts := re.match(CONDITION, text))]
+        for key, sign, text in conditions:
+            if sign in _COMPARISONS:
+                limit = _to_number(text)
+                runs = [run for run in runs if _COMPARISONS[sign](_to_number(self._get_value(run, key)), limit)]
+            else:
+                listed = {format_setting(value).casefold() for *same, value in conditions if same == [key, sign]}
+                runs = [run for run in runs if (self._get_value(run, key).casefold() in listed) == (sign == "=")]
+        return runs
+
+    @cached_property
+    def _repeats(self) -> list[Runs]:
+        """The newest study first, and its runs as it planned them."""
+        repeats = []
+        for study in _split(self._runs.runs, lambda run: self._studies[run] or self._repeat_of[run]):
+            for runs in _split(sorted(study, key=lambda run: run.position), self._repeat_of.__getitem__):
+                # A run that repeats a seed under another name must not hide the first.
+                has_duplicates = len({run.seed for run in runs}) < len(runs)
+                repeats += _split(runs, lambda run: run.row.name) if has_duplicates else [runs]
+        return repeats
+
+    @cached_property
+    def _rows(self) -> list[Runs]:
+        rows, view = self._repeats, self._view
+        if view.by:
+            ordered = (run for runs in rows for run in runs)
+            rows = _split(ordered, lambda run: tuple(self._get_value(run, key) for key in view.by))
+        column, is_descending = view.sort.removeprefix("-"), view.sort.startswith("-")
+        if column.startswith(METRIC_PREFIX):
+            means = [cell["mean"] for cell in self._summarize(rows, column.removeprefix(METRIC_PREFIX))]
+            signed = np.array(means, np.float64) * (-1 if is_descending else 1)
+            return [rows[index] for index in np.argsort(signed, kind="stable")]  # NaN comes last.
+        if column:
+            return sorted(
+                rows, key=lambda runs: sort_naturally(self._get_value(runs[0], column)), reverse=is_descending
+            )
+        return rows
+
+    def _list_averaged(self, runs: Runs) -> Runs:
+        return _pick_averaged(_collect(self._runs, _split(runs, self._repeat_of.__getitem__)))
+
+    def _summarize(self, rows: Sequence[Runs], metric: str) -> list[dict[str, Any]]:
+        """Return each row's mean and standard deviation of the runs' last values."""
+        averaged = [
+            [run for run in self._list_averaged(runs) if run.row.status not in ("diverged", "failed")] for runs in rows
+        ]
+        names = {run: name for runs in averaged for run in runs if (name := run.choose_metric(metric))}
+        last = {
+            run: run.get_summary_section("final").get(name) if run.succeeded else None for run, name in names.items()
+        }
+        missing = {(run.row.run, names[run]): run for run, value in last.items() if value is None}
+        last |= {missing[key]: value for key, value in queries.read_latest_metric_values(self._store, missing).items()}
+        is_fraction = get_metric_bounds(metric)[1] == 1
+        return [_build_cell([_to_number(last.get(run)) for run in runs], is_fraction) for runs in averaged]
+
+    @cached_property
+    def _sample(self) -> RunSet:
+        return RunSet.from_runs(self._store, (runs[0] for runs in self._repeats[:SAMPLE_SIZE]))
+
+    @cached_property
+    def _metric_sources(self) -> RunSet:
+        """One run of each kind, because runs with the same keys and final metrics record the same metrics."""
+        latest = (max(runs, key=lambda run: run.row.round) for runs in self._repeats)
+        kinds = _split(
+            latest, lambda run: (run.row.strategy, run.row.round > 0, *run.settings, *run.get_summary_section("final"))
+        )
+        return RunSet.from_runs(self._store, (runs[0] for runs in kinds))
+
+    def _choose_columns(self, table_metrics: Sequence[str]) -> list[str]:
+        shown = [METHOD, *list_axes(self._sample.runs)]
+        keys = [key for key in self._view.by if key != "run"]
+        if not keys:
+            keys = [key for key in (*shown, *self._sample.find_separating_keys(shown)) if key != "run_name"]
+            keys = keys[: 1 + MAX_SETTING_COLUMNS] + ["seed"] * bool(self._view.by)
+            keys += ["study"] * (len({*self._studies.values()}) > 1)
+        # A metric on the progress line, such as epsilon, is too important to leave out.
+        headlines = select_metrics(table_metrics, "progress", self._metric_sources.define)
+        return [*keys, *(METRIC_PREFIX + name for name in (*table_metrics[:MAX_METRIC_COLUMNS], *headlines))]
+
+    def _list_settings(self) -> list[dict[str, Any]]:
+        """Return every key with some of its values, before `where` applies. Keys whose values differ come first."""
+        first = [runs[0] for runs in self._all_repeats]
+        values: dict[str, set[str]] = {}
+        for key, value in set().union(*(run.settings.items() for run in first)):
+            values.setdefault(key, set()).add(NO_VALUE if value == "null" else value)
+        special = [*_OWN_KEYS, *list_axes(first)]
+        for key in special:
+            values[key] = {self._get_value(run, key) for run in (first if key == METHOD else self._matches)}
+        keys = dict.fromkeys([*special, *sorted(values, key=lambda key: (len(values[key]) == 1, key))])
+        return [{"key": key, "values": sorted(values[key], key=sort_naturally)[:MAX_SUGGESTIONS]} for key in keys]
+
+    def _describe_row(self, runs: Runs) -> dict[str, Any]:
+        names = list(dict.fromkeys(run.row.name for run in runs))
+        return {
+            "name": names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more",
+            "runs": [
+                {"id": run.row.run, "seed": str(run.seed), "status": run.row.status}
+                for run in sorted(runs, key=lambda run: run.seed)
+            ],
+            "statuses": Counter(run.row.status for run in runs),
+            "num_settings": len({self._repeat_of[run] for run in runs}),
+            "round": min(run.row.round for run in runs),
+            "rounds": max(run.row.rounds for run in runs),
+            "updated": queries.finite_or_none(max(run.row.updated for run in runs)),
+            "tags": {tag: note for run in runs for tag, note in self._matches[run].tags.items()},
+            "cells": [],
+        }
+
+    def to_json(self, offset: int, limit: int) -> dict[str, Any]:
+        """Return a page of rows, and the settings and metrics that a view can choose from."""
+        sources, page = self._metric_sources, self._rows[offset : offset + limit]
+        table_metrics = select_metrics(sources.metrics, "table", sources.define)
+        for newest in [run for run in sources.runs if run.row.round][:1]:  # Older runs may be of another task.
+            recorded = queries.list_metric_names(self._store, newest.row.run)
+            table_metrics.sort(key=lambda name: newest.choose_metric(name) not in recorded)
+        columns = list(dict.fromkeys(self._view.columns or self._choose_columns(table_metrics)))
+        rows = [self._describe_row(runs) for runs in page]
+        titles = []
+        for column in columns:
+            metric = column.removeprefix(METRIC_PREFIX)
+            cells: Sequence[Any]
+            if metric != column:
+                titles.append(sources.get_title(metric))
+                cells = self._summarize(page, metric)
+            else:
+                is_unique = [*map(shorten_key, columns)].count(shorten_key(column)) == 1 and not column.endswith(
+                    (".name", ".kind")
+                )
+                titles.append("method" if column == METHOD else shorten_key(column) if is_unique else column)
+                cells = [sorted({self._get_value(run, column) for run in runs}, key=sort_naturally) for runs in page]
+            for row, cell in zip(rows, cells, strict=True):
+                row["cells"].append(cell)
+        metrics = {name: sources.define(name) for name in (*table_metrics, *sources.metrics)}
+        return {
+            "num_runs": len(self._runs.runs),
+            "num_rows": len(self._rows),
+            "columns": [{"key": key, "title": title} for key, title in zip(columns, titles, strict=True)],
+            "rows": rows,
+            "settings": self._list_settings(),
+            "metrics": [
+                {"name": name, "title": sources.get_title(name), "better": metric.better, "percent": metric.most == 1}
+                for name, metric in metrics.items()
+            ],
+        }
+
+
+def _build_cell(numbers: Sequence[float], is_fraction: bool) -> dict[str, Any]:
+    values = np.array([*filter(isfinite, numbers)])
+    if not len(values):
+        return {"mean": None, "sd": None, "count": 0, "text": []}
+    sd = float(values.std(ddof=1)) if len(values) > 1 else nan
+    # Percentages are rounded as in `fedsim table`. JavaScript would break some ties the other way.
+    text = [f"{(100 * values).mean():.1f}", f"{100 * sd:.1f}"] if is_fraction else [f"{values.mean():.4g}", f"{sd:.2g}"]
+    mean = queries.finite_or_none(float(values.mean()))
+    return {"mean": mean, "sd": queries.finite_or_none(sd), "count": len(values), "text": text[: len(values)]}
+
+
+def _to_number(value: Any) -> float:
+    try:
+        return float(value)
+    except (TypeError, ValueError, OverflowError):
+        return nan
+
+
+def build_row_curves(runs: RunSet, metrics: Sequence[str], points: int) -> dict[str, Any]:
+    """Return the mean curve of a row's runs for each metric, with a band of one standard deviation."""
+    results = _collect(runs, runs.group_repeats())
+    averaged = _pick_averaged(results)
+    is_finished = all(run.succeeded for run in averaged)
+    bands = {}
+    for metric in metrics:
+        curves = [curve for run in averaged if (curve := results.read_curve(run, metric))]
+        band = compute_confidence_band(curves, is_finished=is_finished, kind="sd")
+        band = band.clip_to_range(*get_metric_bounds(metric))
+        kept = select_downsampled_indices(band.mean, points)
+        arrays = {"round": band.rounds, "mean": band.mean, "low": band.low, "high": band.high}
+        bands[metric] = {name: to_json_list(array[kept]) for name, array in arrays.items()}
+    return bands

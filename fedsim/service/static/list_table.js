@@ -1,0 +1,83 @@
+// The list's table: one line per group of runs, which opens to show its seeds.
+import { lineSample } from "./charts.js";
+import { h } from "./dom.js";
+import { formatAge, formatInteger, statusBadge, valueFormat } from "./format.js";
+
+const isMetric = (key) => key.startsWith("metric:");
+
+export function listTable(list, view, { drawn, expanded, change }) {
+  const picked = new Set(view.pick);
+  const columns = list.columns.map((column) => ({ ...list.metrics.find(({ name }) => `metric:${name}` === column.key), ...column }));
+
+  // The first click puts the best values on top, the second reverses the order, and the third restores it.
+  function heading({ key, title, better, percent }) {
+    const orders = better === "higher" ? [`-${key}`, key, ""] : [key, `-${key}`, ""];
+    const next = orders[(orders.indexOf(view.sort) + 1) % orders.length];
+    const direction = view.sort === key ? "ascending" : view.sort === `-${key}` ? "descending" : null;
+    const button = h("button", { type: "button", "data-key": `sort ${key}`, title: `Sort by ${key}`, onclick: () => change({ sort: next }) }, title + valueFormat(percent).unit);
+    return h("th", { scope: "col", className: isMetric(key) ? "num" : "", "aria-sort": direction }, button);
+  }
+
+  function checkbox(ids, label, key) {
+    const count = ids.filter((id) => picked.has(id)).length;
+    const onchange = (event) => change({ pick: [...view.pick.filter((id) => !ids.includes(id)), ...(event.target.checked ? ids : [])] });
+    const box = h("input", { type: "checkbox", checked: count === ids.length, indeterminate: count > 0 && count < ids.length, "aria-label": `Compare ${label}`, "data-key": key, onchange });
+    return h("td", { className: "pick-cell" }, h("label", { className: "pick" }, box));
+  }
+
+  function lines(row) {
+    const ids = row.runs.map((run) => run.id);
+    const [first] = ids;
+    const isSingle = ids.length === 1;
+    const isOpen = !isSingle && expanded.has(first);
+    const toggle = () => { expanded[isOpen ? "delete" : "add"](first); change({}); };
+    const name = isSingle ? runLink(first, row.name) : h("button", { type: "button", "aria-expanded": String(isOpen), "data-key": `open ${first}`, title: row.name, onclick: toggle }, row.name);
+    const line = h("tr", { [isSingle ? "data-run" : "data-group"]: first, "data-chosen": ids.some((id) => picked.has(id)) },
+      checkbox(ids, isSingle ? `${row.name}, seed ${row.runs[0].seed}` : describeRow(list, row), `row ${first}`),
+      h("td", { className: "sample" }, drawn.includes(row) && lineSample(drawn.indexOf(row))),
+      h("td", { className: "name" }, name, Object.entries(row.tags).map(([tag, note]) => h("span", { className: "tag", title: note || null }, tag))),
+      columns.map((column, k) => (isMetric(column.key) ? metricCell(row.cells[k], ids.length) : settingCell(row.cells[k]))),
+      statusCell(row),
+      h("td", { className: "quiet" }, formatAge(row.updated)));
+    const members = (isOpen ? row.runs : []).map((run) => h("tr", { "data-run": run.id, className: "member" },
+      checkbox([run.id], `${row.name}, seed ${run.seed}`, `run ${run.id}`), h("td"),
+      h("td", { className: "name", colspan: String(columns.length + 1) }, runLink(run.id, `seed ${run.seed}`), h("span", { className: "mono quiet" }, ` ${run.id}`)),
+      h("td", { colspan: "2" }, statusBadge(run.status, row.updated))));
+    return [line, ...members];
+  }
+
+  const plain = (text, className) => h("th", { scope: "col" }, h("span", { className }, text));
+  const head = h("tr", {}, plain("Compare", "unseen"), plain("Curve", "unseen"), heading({ key: "name", title: "name" }), columns.map(heading), plain("runs"), plain("updated"));
+  return h("table", { className: "runs" }, h("thead", {}, head), h("tbody", {}, list.rows.flatMap(lines)));
+}
+
+// Name a row by the settings in its columns.
+export function describeRow(list, row) {
+  const parts = list.columns.flatMap(({ key, title }, k) => {
+    if (isMetric(key) || row.cells[k].length > 1 || row.cells[k][0] === "none") return [];
+    return /^\p{L}/u.test(row.cells[k][0]) ? row.cells[k] : `${title} = ${row.cells[k][0]}`;
+  });
+  return parts.join(", ") || row.name;
+}
+
+const runLink = (id, text) => h("a", { href: `#/runs/${id}`, title: text, "data-key": `link ${id}` }, text);
+
+function settingCell(values) {
+  return h("td", { className: "setting", title: values.slice(0, 20).join(", ") }, values.length > 3 ? `${values.length} values` : values.join(", "));
+}
+
+function metricCell({ text: [mean, spread], count }, numRuns) {
+  if (!count) return h("td", { className: "metric num quiet", title: "not measured" }, "–");
+  return h("td", { className: "metric num" }, mean, h("span", { className: "quiet" }, spread && ` ± ${spread}`, count < numRuns && ` (${count} of ${numRuns})`));
+}
+
+function statusCell(row) {
+  const badges = Object.entries(row.statuses).map(([status, count]) => {
+    const badge = statusBadge(status, row.updated);
+    if (row.runs.length > 1) badge.lastChild.before(`${formatInteger(count)} `);
+    return badge;
+  });
+  const progress = row.statuses.running ? `round ${formatInteger(row.round)} / ${formatInteger(row.rounds)}` : "";
+  const pooled = row.num_settings > 1 && h("span", { className: "tag", title: "These runs differ in more than the seed" }, `${formatInteger(row.num_settings)} settings`);
+  return h("td", { className: "status" }, badges, h("span", { className: "quiet" }, progress), pooled);
+}
