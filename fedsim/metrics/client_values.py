@@ -48,4 +48,5 @@ def read_client_values(folder: Path) -> pd.DataFrame:
 
     path = folder / CLIENT_VALUES
     source = path if path.is_file() else io.StringIO(ClientValuesWriter.header)
-    return pd.read_csv(source, converters={"metric": str}, float_precision="round_trip")
+    # The parser of pandas 2 may get the last bit wrong.
+    return pd.read_csv(source, converters={"metric": str, "value": float})

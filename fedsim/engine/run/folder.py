@@ -26,6 +26,7 @@ from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.numeric_rules import KERNELS_OF_0_3, RULES_BY_FORMAT, NumericRules
 from fedsim.core.state_serialization import save_arrays
 from fedsim.metrics import output_paths
+from fedsim.metrics.client_values import CLIENT_VALUES
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.spool import SPOOL_FILE
@@ -54,6 +55,7 @@ RUN_OUTPUT_NAMES = (
     SCENARIO_FILE,
     ROUNDS_FILE,
     SCALARS,
+    CLIENT_VALUES,
     PARAMS_FILE,
     CLIENT_MODELS_FILE,
     COHORTS_FILE,
