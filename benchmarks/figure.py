@@ -38,7 +38,11 @@ CURVES = (
     ("FedAvg, weighted by 1/p", UNBIASED, ORANGE),
     ("FedStale", FEDSTALE, BLUE),
 )
-VARIANCES = (("fedavg_inverse_probability", "FedAvg, 1/p", ORANGE), ("fedstale_0.5", "FedStale", BLUE))
+VARIANCES = (
+    ("fedavg", "FedAvg, mean (biased)", GREY),
+    ("fedavg_inverse_probability", "FedAvg, 1/p", ORANGE),
+    ("fedstale_0.5", "FedStale", BLUE),
+)
 
 
 def accuracy(folder: Path, strategy: dict[str, object]) -> pd.DataFrame:
@@ -91,11 +95,11 @@ def draw_variance(axes: Axes, folder: Path) -> None:
     found = variances(folder)
     for tag, label, color in VARIANCES:
         axes.plot(found.index, found[tag], color=color, linewidth=2, label=label)
-    ratio = float((found[VARIANCES[0][0]] / found[VARIANCES[1][0]]).iloc[len(found) // 2 :].median())
+    ratio = float((found[VARIANCES[1][0]] / found[VARIANCES[2][0]]).iloc[len(found) // 2 :].median())
     axes.set(xlabel="round", ylabel="variance of the update", yscale="log", xlim=(0, found.index[-1]))
     axes.minorticks_off()
     axes.legend(loc="upper right", frameon=False, fontsize=9)
-    axes.set_title(f"Update variance: {ratio:.0f} times lower with FedStale")
+    axes.set_title(f"Variance: FedStale {ratio:.0f} times below 1/p")
 
 
 def main(path: str) -> None:

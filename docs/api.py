@@ -32,8 +32,10 @@ HEAD = """\
 `import fedsim` is fast: PyTorch and Ray load only when they are needed. See also the
 [configuration reference](configuration.md) and [Plugins](../how-to/plugins.md).
 """
+ESSENTIALS = ("run", "Run", "compare", "Comparison", "Rule", "Cohort", "LinearSum", "ClientHooks")
+"""The names that most users need. They come first, in this order."""
 INTRODUCTIONS = {
-    "fedsim": "The main functions and classes.",
+    "fedsim": "The other functions and classes.",
     "Study results": "The results of `compare`, `sweep` and `phase`. A notebook displays each as a table.",
     "fedsim.flower": "Strategies for your own ServerApp. See [Use fedsim with Flower](../how-to/flower.md).",
     "fedsim.core": "The interfaces for custom strategies, participation processes and local training.",
@@ -52,15 +54,18 @@ def build_pages() -> dict[str, str]:
         "fedsim.flower": _collect_exports(flower),
         "fedsim.core": {name: member for name, member in _collect_exports(core).items() if name not in top_level},
     }
-    parts = [HEAD]
+    prefixes = {section: "" if " " in section else f"{section}." for section in sections}
+    parts = [HEAD, "## Start here\n\nThe first four names run experiments. The others write a method.\n"]
+    for name in ESSENTIALS:
+        section = next(section for section, members in sections.items() if name in members)
+        parts.append(_format_member(prefixes[section] + name, sections[section].pop(name)))
     for section, members in sections.items():
         parts.append(f"## {section if ' ' in section else f'`{section}`'}\n\n{INTRODUCTIONS[section]}\n")
-        prefix = f"{section}." if section != "Study results" else ""
         # Functions come first, then classes, then type aliases.
         names = sorted(
             members, key=lambda name: (not inspect.isroutine(members[name]), _is_alias(members[name]), name.lower())
         )
-        parts += [_format_member(prefix + name, members[name]) for name in names]
+        parts += [_format_member(prefixes[section] + name, members[name]) for name in names]
     return {"reference/python-api.md": "\n".join(parts)}
 
 

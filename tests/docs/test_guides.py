@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import fedsim
 from fedsim.cli import main
 from tests.docs.test_pages import ROOT, read_code_blocks
 
@@ -99,3 +100,18 @@ def test_migration_example_learns() -> None:
     names: dict[str, object] = {}
     exec(read_code_blocks(page, "python")[0].replace("seeds=2", "seeds=2, parallel=1"), names)
     assert names["run"].final["test_accuracy"] > 0.8  # type: ignore[attr-defined]
+
+
+@pytest.mark.slow
+@pytest.mark.full
+def test_readme_comparison_gives_its_table_and_takes_its_method(quick_studies):
+    (scenario,), (table,), (method,) = (read_code_blocks(ROOT / "README.md", kind) for kind in ("yaml", "text", "py"))
+    path = ROOT / "scenarios" / "first-comparison.yaml"
+    assert path.read_text().endswith(scenario)
+    shown = {name: float(mean) for name, mean, *_ in map(str.split, table.splitlines()[2:])}
+    # Another processor may classify a few test examples differently.
+    assert fedsim.compare(path, parallel=1).table.test_accuracy.to_dict() == pytest.approx(shown, abs=0.002)
+    Path("sam.py").write_text(method)
+    Path("s.yaml").write_text(scenario.replace("lr: 0.2", "lr: 0.2, hooks: [./sam.py:Sam]"))
+    plain, sam = (fedsim.compare(file, seeds=1, parallel=1, rounds=2).table.test_loss for file in (path, "s.yaml"))
+    assert ((plain - sam).abs() > 0).all()
