@@ -76,6 +76,8 @@ nav:
       - Clusters and containers: how-to/clusters.md
   - Explanation:
       - explanation/choosing-a-strategy.md
+      - explanation/published-numbers.md
+      - explanation/rare-clients.md
       - explanation/findings.md
       - Bias and variance: explanation/bias-and-variance.md
       - explanation/reproducibility.md

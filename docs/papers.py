@@ -1,24 +1,46 @@
-"""Generate the page of paper reproductions from the saved results in `docs/cards`.
+"""Generate the page of paper reproductions, and the marked blocks of other pages, from the results in `docs/cards`.
 
-python docs/papers.py                          regenerate the page
+python docs/papers.py                          regenerate the pages
 python docs/papers.py runs/cards/NAME ...      save these results first
 """
 
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from shutil import copyfile
 from typing import Any
 
+import numpy as np
+
 from fedsim.analysis.cards.files import JSON_FILE
+from fedsim.analysis.cards.records import RECORDS_FILE, read_records
 from fedsim.analysis.paper_table import escape_markdown
+from fedsim.scenario.card import Card
+from fedsim.study.cards.added_methods import fit_grid_to_budget
 from fedsim.study.reproduce import list_builtin_cards, read_card_section
 
 FOLDER = Path(__file__).parent
 SAVED_RESULTS = FOLDER / "cards"
+FEDVARP, BENCHMARK = "jhunjhunwala2022-cifar10", "rare-clients"
+SOURCES = {
+    "flamby-heart": "FLamby",
+    FEDVARP: "FedVARP",
+    "fedstale-carbon-mnist": "FedStale's logs",
+    "wang2024-cifar10": "FedAU",
+    "tian2024-mnist": "Tian et al.",
+    "mcmahan2017-mnist": "McMahan et al.",
+    "opacus-mnist": "Opacus",
+    "karimireddy2022-mnist": "Karimireddy et al.",
+    "li2022-fashion": "Flower's NIID-Bench",
+    "guo2025-mnist": "Guo et al.",
+    "pfllib-fashion": "PFLlib",
+}
+"""The cards on the page of published numbers."""
+Result = Mapping[str, Any]
 VERDICTS = {"holds": "**holds**", "fails": "**fails**"}
 """The two decided verdicts as the page prints them. Any other verdict is printed as "undecided"."""
 INTRO = """\
@@ -34,6 +56,9 @@ fedsim reproduce --list
 fedsim reproduce fedvarp-digits
 fedsim reproduce fedvarp-digits --quick
 ```
+
+[Published numbers](../explanation/published-numbers.md) compares fedsim with printed values, and shows how to run a
+card in parts. [The benchmark of rare clients](../explanation/rare-clients.md) shows how to add your method.
 
 A claim says that one strategy is better than another. Its verdict comes from the 95% confidence interval (Student's t)
 of the difference between the two strategies:
@@ -66,18 +91,174 @@ def save_results(folders: Sequence[str]) -> None:
     SAVED_RESULTS.mkdir(exist_ok=True)
     for folder in folders:
         path = Path(folder) / JSON_FILE
-        copyfile(path, SAVED_RESULTS / f"{json.loads(path.read_text())['card']}.json")
+        result = json.loads(path.read_text())
+        name = result["card"]
+        if name in (*SOURCES, BENCHMARK) and (result["form"] != "full" or result["changed"] or result["added"]):
+            sys.exit(f"{path}: is not the card as it stands; run it without --quick, --set, --seeds and --add")
+        copyfile(path, SAVED_RESULTS / f"{name}.json")
+        if name in (FEDVARP, BENCHMARK):
+            records = list_builtin_cards()[name].parent / "results" / f"{name}.jsonl"
+            draw_curves(result, [records, Path(folder, RECORDS_FILE)], FOLDER / "figures" / f"{name}.png")
+
+
+def draw_curves(result: Result, files: Sequence[Path], path: Path) -> None:
+    """Draw each entry's mean accuracy in each setting, over the published points."""
+    from matplotlib.figure import Figure
+
+    records = {key: record for file in files for key, record in read_records(file).items()}
+    used = (records[run["setting"], run["entry"], run["protocol"], run["data"]] for run in result["runs"])
+    runs = [run for run in used if run.trial is None and not run.exit_code]
+    settings = _get_comparisons(result)
+    figure = Figure(figsize=(4 + 2.4 * len(settings), 3.6), layout="constrained")
+    panels = figure.subplots(1, len(settings), sharey=True, squeeze=False)[0]
+    lines = {}
+    for axes, (setting, comparison) in zip(panels, settings.items(), strict=True):
+        for index, label in enumerate(entry["label"] for entry in comparison["strategies"]):
+            if curves := [run.curves["test_accuracy"] for run in runs if (run.setting, run.entry) == (setting, label)]:
+                rounds, accuracy = np.mean(curves, axis=0)
+                (lines[label],) = axes.plot(rounds, 100 * accuracy, color=f"C{index}", linewidth=1.2)
+                for point in result["published"]:
+                    if (point["of"], point["metric"]) == (label, "test_accuracy"):
+                        axes.plot(point["at"] or rounds[-1], 100 * point["value"], "o", color=f"C{index}", mfc="white")
+        axes.set(title=setting, xlabel="round")
+        axes.grid(alpha=0.3)
+    panels[0].set_ylabel("test accuracy (%)")
+    figure.legend(lines.values(), lines, loc="outside right center", frameon=False)
+    figure.savefig(path, dpi=130)
 
 
 def build_pages() -> dict[str, str]:
-    """Return the text of the paper reproductions page, keyed by its path relative to `docs`."""
+    """Return the text of each page, keyed by its path relative to `docs`."""
     results = [json.loads(path.read_text()) for path in sorted(SAVED_RESULTS.glob("*.json"))]
+    recorded = {result["card"]: result for result in results if "runs" in result}
+    figure = (
+        f"![Test accuracy by round](../figures/{FEDVARP}.png)\n\n*Lines are fedsim's means, and circles the paper's.*"
+    )
+    blocks = {
+        "published": _format_published(recorded),
+        "headline numbers": _format_published(recorded, headline=True),
+        "origins": _format_origins(recorded),
+        "fedvarp": figure if FEDVARP in recorded else f"`{FEDVARP}` has not been run, so there are no curves.",
+        "results": _format_benchmark(recorded.get(BENCHMARK)),
+        "protocol": _format_protocol(_read_card(BENCHMARK)),
+    }
+    marked = re.compile(rf"<!-- ({'|'.join(blocks)}) -->\n.*?<!-- end -->", re.DOTALL)
+    pages = {
+        page: marked.sub(
+            lambda m: f"<!-- {m[1]} -->\n{blocks[m[1]].strip()}\n\n<!-- end -->", (FOLDER / page).read_text()
+        )
+        for page in ("explanation/published-numbers.md", "explanation/rare-clients.md", "../README.md")
+    }
     missing = [name for name in list_builtin_cards() if name not in {result["card"] for result in results}]
     sections = [
         "\n\n".join(_format_card(result, results)).replace("\n\n\n", "\n\n").rstrip() + "\n" for result in results
     ]
     parts = [INTRO, _format_overview(results), *sections, _format_missing_cards(missing)]
-    return {"reference/paper-reproductions.md": "\n".join(part for part in parts if part)}
+    return pages | {"reference/paper-reproductions.md": "\n".join(part for part in parts if part)}
+
+
+def _read_card(name: str) -> Card:
+    card, _ = read_card_section(list_builtin_cards()[name])
+    assert card is not None, f"{name}: a built-in card must be valid"
+    return card
+
+
+def _get_comparisons(result: Result) -> dict[str, Any]:
+    return dict(result.get("settings") or {"": result["comparison"]})
+
+
+def _format_published(results: Mapping[str, Result], *, headline: bool = False) -> str:
+    """Format a row for each entry and metric that has a tolerance. The headline has the rows that ran, up to eight."""
+    rows = []
+    for name in sorted(SOURCES, key=lambda name: name not in results):
+        planned = [vars(one) | {"mean": None, "seeds": 0, "verdict": "not run"} for one in _read_card(name).published]
+        result = results.get(name, {"published": planned, "runs": []})
+        groups: dict[tuple[str, str], list[Result]] = {}
+        for number in result["published"]:
+            if number["tolerance"] is not None and (number["seeds"] or not headline):
+                groups.setdefault((number["of"], number["metric"]), []).append(number)
+        for (entry, metric), numbers in groups.items():
+            first = numbers[0]
+            verdicts = dict.fromkeys(number["verdict"] or "no verdict" for number in numbers)
+            rows.append(
+                (
+                    SOURCES[name],
+                    entry + {"rounds_to_target": ", rounds", "dp_epsilon": ", epsilon"}.get(metric, ""),
+                    *(", ".join(_format_value(metric, number[key]) for number in numbers) for key in ("value", "mean")),
+                    ", ".join(verdicts).replace("missed", "**missed**"),
+                    "at most" if first["at_most"] else _format_value(metric, first["tolerance"]),
+                    str(first["seeds"] or "–"),
+                    _format_time([run for run in result["runs"] if run["entry"] == entry]),
+                    f"`{name}`",
+                )
+            )
+    header = ("source", "entry", "published", "fedsim", "verdict", "tolerance", "seeds", "time", "card")
+    return _format_table(header[:5], [row[:5] for row in rows[:8]]) if headline else _format_table(header, rows)
+
+
+def _format_value(metric: str, value: object) -> str:
+    if not isinstance(value, int | float):
+        return "–"
+    return {"rounds_to_target": f"{value:,.0f}", "dp_epsilon": f"{value:.2f}"}.get(metric, f"{100 * value:.1f}")
+
+
+def _format_time(runs: Sequence[Result]) -> str:
+    seconds = sum(run["seconds"] for run in runs)
+    return "–" if not runs else f"{seconds:.0f} s" if seconds < 180 else f"{seconds / 60:,.0f} min"
+
+
+def _format_origins(results: Mapping[str, Result]) -> str:
+    rows = []
+    for name in SOURCES:
+        if name not in results:
+            rows.append((f"`{name}`", "**not run**", f"about {2 * _read_card(name).hours.full:g} h", "–", "–", "–"))
+            continue
+        runs = results[name]["runs"]
+        commits = {run["commit"][:8] + run["commit"][40:] or "unknown" for run in runs}
+        kernels = {re.split("[, ]", run["kernel"])[0] for run in runs}
+        origin = (", ".join(sorted(names)) for names in (commits, kernels, {run["processor"] for run in runs}))
+        state = _format_not_run(results[name]) or "complete"
+        rows.append((f"[`{name}`](../cards/{name}.json)", state, _format_time(runs), *origin))
+    return _format_table(("card", "state", "time", "commit", "kernel", "processor"), rows)
+
+
+def _format_not_run(result: Result) -> str:
+    parts = [
+        entry if seeds == result["seeds"] else f"{entry} (seed {', '.join(map(str, seeds))})"
+        for entry, seeds in result.get("not_run", {}).items()
+    ]
+    return f"**Not run:** {escape_markdown('; '.join(parts))}." if parts else ""
+
+
+def _format_benchmark(result: Result | None) -> str:
+    if result is None:
+        hours = 2 * _read_card(BENCHMARK).hours.full
+        return (
+            f"**The benchmark has not been run.** Its protocol is fixed, and takes about {hours:g} core-hours.\n"
+            "No baselines are shipped, so `--add` trains them too. The command prints a table for each pattern:"
+        )
+    summaries, chosen = (
+        [_format_saved_table(table) for table in result["tables"] if table["metric"] == kind]
+        for kind in ("summary", "tuning")
+    )
+    figure = f"![Test accuracy by round in each pattern](../figures/{BENCHMARK}.png)\n"
+    link = f"[{BENCHMARK}.json](../cards/{BENCHMARK}.json) has every trial and seed ({_format_time(result['runs'])})."
+    return "\n".join([*summaries, figure, *chosen, link])
+
+
+def _format_protocol(card: Card) -> str:
+    assert card.tune is not None
+    rows = []
+    for label, own in {"FedAvg": {}, **card.tune.entries}.items():
+        rates, (key, values) = fit_grid_to_budget(own, card.tune.grid).items()
+        rows.append((label, ", ".join(map(str, rates[1])), f"`{key}`: {', '.join(map(str, values))}"))
+    departures = "".join(f"- {escape_markdown(text)}.\n" for text in card.ours)
+    return f"{_format_table(('method', 'client rates', 'option'), rows)}\nDepartures from the papers:\n\n{departures}"
+
+
+def _format_saved_table(table: Result) -> str:
+    header, *body = ([escape_markdown(cell) for cell in row] for row in (table["header"], *table["rows"]))
+    return f"**{escape_markdown(table['title'])}**\n\n" + _format_table(header, body, numeric=True)
 
 
 def _format_overview(results: Sequence[Mapping[str, Any]]) -> str:
@@ -110,8 +291,13 @@ def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]
         yield "Differences from the paper:\n\n" + "\n".join(f"- {escape_markdown(text)}" for text in result["ours"])
     elif result["ours"]:
         yield f"The differences from the paper are those of [{first['card']}](#{first['card']})."
+    if name in SOURCES and "runs" not in result:
+        yield "**These results are from an earlier protocol.** The card as it stands has not been run."
+    if not_run := _format_not_run(result):
+        yield not_run
+    seeds = len(result.get("seeds") or result["comparison"]["seeds"])
     yield (
-        f"The results are from {len(result['comparison']['seeds'])} seeds, and the estimated run time on two cores is "
+        f"The results are from {seeds} seed{'s' * (seeds > 1)}, and the estimated run time on two cores is "
         f"{60 * hours['expected'][result['form']]:,.0f} min. [{name}.json](../cards/{name}.json) has all results."
     )
     rows = [
@@ -125,10 +311,13 @@ def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]
     ]
     yield _format_table(("claim", "verdict", "difference", "test"), rows)
     claimed_metrics = {claim["metric"] for claim in result["claims"]} | {"published"}
+    if "runs" in result:
+        # The pages on published numbers and on the benchmark show the other tables.
+        claimed_metrics |= {"tuning", "summary"}
+        claimed_metrics = set() if "settings" in result else claimed_metrics
     for table in result["tables"]:
         if table["metric"] in claimed_metrics:
-            header, *body = ([escape_markdown(cell) for cell in row] for row in (table["header"], *table["rows"]))
-            yield f"**{escape_markdown(table['title'])}**\n\n" + _format_table(header, body, numeric=True)
+            yield _format_saved_table(table)
 
 
 def _format_difference(difference: Mapping[str, Any]) -> str:

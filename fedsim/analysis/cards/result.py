@@ -262,7 +262,10 @@ def _join(label: str, setting: str) -> str:
 
 def _describe_record(record: RunRecord) -> dict[str, Any]:
     fields = {name: value for name, value in vars(record).items() if name not in ("summary", "curves", "exit_code")}
-    return fields | {"version": record.summary.get("versions", {}).get("fedsim")}
+    return fields | {
+        "version": record.summary.get("versions", {}).get("fedsim", ""),
+        "processor": record.summary.get("machine", {}).get("processor", ""),
+    }
 
 
 def _check_claim(claim: Claim, comparison: Comparison) -> PaperClaimResult:
