@@ -8,8 +8,9 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
+from fedsim.compat.added_members import guard_added_members
 from fedsim.compat.members import add_keyword_alias, add_member_aliases, upgrade_when_unpickled
-from fedsim.compat.tables import PUBLIC_CLASSES, build_old_name_table, build_old_submodule_table, resolve
+from fedsim.compat.tables import ADDED, PUBLIC_CLASSES, build_old_name_table, build_old_submodule_table, resolve
 
 
 def add_old_names(module: ModuleType) -> None:
@@ -41,6 +42,9 @@ def add_old_names(module: ModuleType) -> None:
                 _make_callable(import_module(submodule), target)
     for cls, new_names in members.items():
         add_member_aliases(cls, new_names, patchable=f"{cls.__module__}:{cls.__name__}" in PUBLIC_CLASSES)
+    for name, added in ADDED.get(module.__name__, {}).items():
+        if name in space:
+            guard_added_members(space[name], added.split())
     for cls in [value for value in space.values() if isinstance(value, type) and value.__module__ == module.__name__]:
         if "__setstate__" not in vars(cls):
             upgrade_when_unpickled(cls, {})

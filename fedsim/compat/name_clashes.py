@@ -5,11 +5,12 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Mapping
-from inspect import Parameter, isfunction, signature, unwrap
+from inspect import Parameter, isfunction, signature
 from types import CodeType
 from typing import Any
 
 from fedsim.compat.keywords import accept_current_keywords
+from fedsim.compat.signatures import get_function
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +51,7 @@ def is_helper(cls: type, old: str, new: str, members: Mapping[str, Any], expecte
     release : "old" or "new" if the other members of the class have only old or only current names.
     """
     under_old, under_new = members.get(old), members[new]
-    if _get_function(under_new) is None or under_old is under_new:
+    if get_function(under_new) is None or under_old is under_new:
         return False
     if under_old is None:
         return release == "old" and not _can_replace(under_new, expected)
@@ -69,14 +70,9 @@ def is_helper(cls: type, old: str, new: str, members: Mapping[str, Any], expecte
     return False
 
 
-def _get_function(member: Any) -> Any:
-    function = getattr(member, "fget", None) or getattr(member, "__func__", member)
-    return unwrap(function) if isfunction(function) else None
-
-
 def _can_replace(member: Any, expected: Any) -> bool:
     """Return whether `member` can be used in the way in which fedsim uses `expected`."""
-    if _get_function(member) is None or _get_function(expected) is None:
+    if get_function(member) is None or get_function(expected) is None:
         return not (isfunction(member) or isfunction(expected))
     if isinstance(member, property) != isinstance(expected, property):
         return False
@@ -87,7 +83,7 @@ def _can_replace(member: Any, expected: Any) -> bool:
 
 def _count_arguments(member: Any) -> tuple[int, int]:
     """Return the least and the greatest number of arguments that a method takes, including `self`."""
-    parameters = signature(_get_function(member)).parameters.values()
+    parameters = signature(get_function(member)).parameters.values()
     named = [one for one in parameters if one.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
     implicit = int(isinstance(member, staticmethod))
     required = implicit + sum(one.default is Parameter.empty for one in named)
@@ -98,5 +94,5 @@ def _mentions(member: Any, name: str) -> bool:
     def is_in(code: CodeType) -> bool:
         return name in code.co_names or any(is_in(part) for part in code.co_consts if isinstance(part, CodeType))
 
-    function = _get_function(member)
+    function = get_function(member)
     return function is not None and is_in(function.__code__)

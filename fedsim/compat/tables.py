@@ -35,6 +35,15 @@ RENAMED: dict[str, dict[str, str]] = _read_table("renamed")
 PUBLIC_CLASSES: frozenset[str] = frozenset(_read_table("public_classes"))
 """The classes in `RENAMED` that were public, as `module:Class`. Their methods can be patched under their old names."""
 
+ADDED: dict[str, dict[str, str]] = _read_table("added")
+"""Module -> class -> the members gained since its first release. `name()` is a method that gained arguments.
+
+`python -m tests.compat.added_members` writes this table.
+"""
+
+FIRST_METRICS: frozenset[str] = frozenset(_read_table("first_metrics"))
+"""The metrics of release 0.1. A program may have taken any other name before fedsim did."""
+
 
 def current_name(module: str) -> str:
     """Return the current name of a module that may have moved.
@@ -57,7 +66,7 @@ def resolve(reference: str) -> Any:
 @cache
 def build_old_name_table() -> dict[str, dict[str, str]]:
     """Return a table {module: {old name: new location}} of all moved and renamed public names."""
-    found: dict[str, dict[str, str]] = {}
+    found: dict[str, dict[str, str]] = {module: {} for module in ADDED}
     for old, new in MOVED.items():
         module, _, name = old.partition(":") if ":" in old else old.rpartition(".")
         found.setdefault(current_name(module), {})[name] = new

@@ -9,6 +9,7 @@ from math import inf
 from pkgutil import iter_modules
 from typing import get_args
 
+from fedsim.compat.tables import FIRST_METRICS
 from fedsim.metrics import measured
 from fedsim.metrics.measured import SUBJECTS
 from fedsim.metrics.metric import (
@@ -30,6 +31,8 @@ METRICS: dict[str, Metric] = {}
 _reported_by_plugins: set[str] = set()
 """The names that user code has returned without registering them."""
 _built_in: set[str] = set()
+_replaced: dict[str, Metric] = {}
+"""The built-in metrics whose names the user has taken."""
 
 _TASK_METRIC_NAME = re.compile(
     r"test_(.+)|cluster_(?:client_)?(.+)|(?:client|personal|last_seen)_(.+?)_"
@@ -42,7 +45,7 @@ MAIN_METRICS = ("test_accuracy", "node_accuracy_mean", "test_loss", "node_loss_m
 
 
 def register(metric: Metric) -> Metric:
-    """Add a custom metric to the registry.
+    """Add a custom metric to the registry. It replaces a built-in one of its name that was added after release 0.1.
 
     Parameters
     ----------
@@ -66,7 +69,8 @@ def register(metric: Metric) -> Metric:
     assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", metric.name), (
         f"{metric.name}: a metric's name must be snake_case"
     )
-    assert metric.name not in METRICS, f"{metric.name}: a metric with this name is already registered"
+    replaces = metric.name in _built_in and metric.name not in FIRST_METRICS
+    assert replaces or metric.name not in METRICS, f"{metric.name}: a metric with this name is already registered"
     assert (metric.unit == "s") == metric.name.endswith("_s"), (
         f"{metric.name}: a metric's name must end in _s if and only if its unit is seconds, got unit {metric.unit!r}"
     )
@@ -84,6 +88,9 @@ def register(metric: Metric) -> Metric:
     assert metric.over_rounds in get_args(Reduction), (
         f"{metric.name}: `over_rounds` must be one of {get_args(Reduction)}, got {metric.over_rounds!r}"
     )
+    if replaces:
+        _built_in.remove(metric.name)
+        _replaced[metric.name] = METRICS.pop(metric.name)
     METRICS[metric.name] = metric
     return metric
 
@@ -144,6 +151,8 @@ def get_metric_definition(name: str) -> Metric | None:
     True
     """
     base = name.split(".", 1)[0]
+    if base in _replaced:
+        return METRICS[base] if METRICS[base].tagged == (base != name) else _replaced[base]
     parts = _TASK_METRIC_NAME.fullmatch(base)
     metric = None if parts is None else find_configured_metric(str(parts[parts.lastindex or 0]))
     task_metrics = (
@@ -361,6 +370,8 @@ def higher_is_better(name: str) -> bool:
 def load_builtin_metrics() -> None:
     """Rebuild the registry of metrics from the modules in `fedsim.metrics.measured`."""
     METRICS.clear()
+    _built_in.clear()
+    _replaced.clear()
     modules = [module.name for module in iter_modules(measured.__path__)]
     for name in sorted(modules, key=lambda name: (SUBJECTS.index(name) if name in SUBJECTS else len(SUBJECTS), name)):
         for metric in import_module(f"{measured.__name__}.{name}").METRICS:

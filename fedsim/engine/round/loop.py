@@ -372,6 +372,9 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         """
         epsilons = self._epsilons.pop(round, {})
         values = values if self.privacy.is_withheld else {**values, **epsilons}
+        # A user's metric wins over a later built-in of its name.
+        taken = {metric.name for metric in self.custom_metric_definitions if metric.of is not None}
+        values = {name: value for name, value in values.items() if name not in taken}
         self.latest_results["final"] = {"round": round, **values}
         self.callbacks.store_latest_evaluation_metrics(round, values)
         # Early stopping ignores an extra evaluation of the last round. Otherwise an extended run could stop in a

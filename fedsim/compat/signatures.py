@@ -1,0 +1,80 @@
+"""Read from a user's method whether it is meant for fedsim, or is a helper that has the same name."""
+
+from __future__ import annotations
+
+import dis
+from collections.abc import Iterator, Sequence
+from inspect import Signature, isfunction, signature, unwrap
+from itertools import pairwise
+from types import CodeType
+from typing import Any
+
+
+def get_function(member: Any) -> Any:
+    """Return the plain function behind a method or property, or None."""
+    function = getattr(member, "fget", None) or getattr(member, "__func__", member)
+    return unwrap(function) if isfunction(function) else None
+
+
+def list_users_members(cls: type) -> dict[str, Any]:
+    """Return what a class and its bases define outside fedsim."""
+    members: dict[str, Any] = {}
+    for base in reversed(cls.__mro__[:-1]):
+        if base.__module__.startswith("fedsim."):
+            members = {name: member for name, member in members.items() if name not in vars(base)}
+        # The class that fedsim derives from a plugin only wraps the user's methods.
+        elif "plugin_ref" not in vars(base):
+            members |= vars(base)
+    return members
+
+
+def read_signature(method: Any) -> Signature:
+    """Return the signature of a member of a class, without `self`."""
+    return signature(method.__get__(object(), object))
+
+
+def accepts(method: Any, arguments: Sequence[str]) -> bool:
+    """Return whether a member of a class is a method that takes these positional arguments."""
+    if not (isfunction(method) or isinstance(method, staticmethod | classmethod)):
+        return False
+    try:
+        # A decorator may change the arguments.
+        signature(method.__get__(object(), object), follow_wrapped=False).bind(*arguments)
+    except (TypeError, ValueError):
+        return False
+    return True
+
+
+def count_equal_names(method: Any, arguments: Sequence[str]) -> int:
+    """Return how many of a method's parameters have the names of these arguments."""
+
+    def normalize(name: str) -> str:
+        return name.strip("_").replace("lane", "inputs")
+
+    pairs = zip(read_signature(method).parameters, arguments, strict=False)
+    return sum(normalize(own) == normalize(expected) for own, expected in pairs)
+
+
+def list_attribute_reads(member: Any) -> Iterator[tuple[object, str]]:
+    """Yield ("self", "name") for each `self.name` in a method. After a call such as `super()`, the first is None."""
+
+    def read(code: CodeType) -> Iterator[tuple[object, str]]:
+        steps = (step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG")
+        for before, step in pairwise(steps):
+            if step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+                # From Python 3.13 on, one instruction can load two variables.
+                source = before.argval[-1] if isinstance(before.argval, tuple) and before.argval else before.argval
+                yield source if isinstance(source, str) else None, step.argval
+        for inner in code.co_consts:
+            if isinstance(inner, CodeType):
+                yield from read(inner)
+
+    if isfunction(function := get_function(getattr(member, "helper", member) if hasattr(member, "__get__") else None)):
+        yield from read(function.__code__)
+
+
+def find_own_callers(cls: type, name: str) -> set[str]:
+    """Return the user's other methods of a class that use its member `name`."""
+    own = {(source, name) for source in ("self", "cls", *(base.__name__ for base in cls.__mro__))}
+    members = list_users_members(cls).items()
+    return {other for other, member in members if other != name and own.intersection(list_attribute_reads(member))}
