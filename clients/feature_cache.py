@@ -6,7 +6,7 @@ Results therefore do not depend on what a process has in its cache.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
@@ -21,6 +21,8 @@ from fedsim.models.modules.frozen_backbone import Forward, FrozenBackbone, Part,
 from fedsim.models.modules.trial_run import trial_run
 
 Entry = tuple[Tensor, ...]
+_Place = tuple[slice, torch.dtype, tuple[int, ...]]
+_ALIGNMENT = 64
 BASE_BYTES = 32 << 20
 """A cache may take this much, plus `MEMORY_SHARE` of the bytes of the data and of the frozen weights."""
 MEMORY_SHARE = 0.2
@@ -35,23 +37,43 @@ class FeatureCache:
         frozen_bytes = sum(weight.nbytes for weight in module.parameters() if not weight.requires_grad)
         self.budget = BASE_BYTES + int(MEMORY_SHARE * (data_bytes + frozen_bytes))
         self.nbytes = 0
-        self._entries: dict[Hashable, Entry] = {}
+        # Small tensors that outlive large activations fragment the heap, so all entries share one block.
+        self._block: Tensor | None = None
+        self._entries: dict[Hashable, tuple[_Place, ...]] = {}
         self._latest: dict[Hashable, Entry] = {}
 
     def get(self, key: Hashable, compute: Callable[[], Entry]) -> Entry:
         """Return the entry of `key`, which must not be modified. `compute` makes it if it is not stored."""
-        for entries in self._entries, self._latest:
-            if key in entries:
-                return entries[key]
+        if key in self._entries:
+            return tuple(map(self._view, self._entries[key]))
+        if key in self._latest:
+            return self._latest[key]
         self._latest = {}
         entry = compute()
         size = _ENTRY_BYTES + sum(tensor.nbytes for tensor in entry)
         if self.nbytes + size > self.budget:
             self._latest = {key: entry}
         else:
-            self._entries[key] = entry
+            self._entries[key] = tuple(self._store(entry))
             self.nbytes += size
         return entry
+
+    def _store(self, entry: Entry) -> Iterator[_Place]:
+        end = self.nbytes
+        for tensor in entry:
+            start = end + -end % _ALIGNMENT
+            end = start + tensor.nbytes
+            place = slice(start, end), tensor.dtype, tuple(tensor.shape)
+            self._view(place).copy_(tensor)
+            yield place
+
+    def _view(self, place: _Place) -> Tensor:
+        if self._block is None:
+            # Its pages take memory only once they are written.
+            with torch.inference_mode(False):
+                self._block = torch.empty(self.budget, dtype=torch.uint8)
+        span, dtype, shape = place
+        return self._block[span].view(dtype).view(shape)
 
 
 class CachedForward:

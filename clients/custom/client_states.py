@@ -170,14 +170,6 @@ class ClientStateStore:
             self._committed |= self._pending
         self._round, self._pending = round, {}
 
-    def read_states_after_round(self, round: int) -> Mapping[int, bytes]:
-        """Return the state that custom training code had stored for each client at the end of `round`.
-
-        States written up to `round` become permanent. States written by a later, unfinished round are discarded.
-        """
-        self.commit_or_roll_back(round)
-        return self._committed
-
     def save(self, folder: Path, stem: str) -> None:
         """Write the clients' custom training states to the checkpoint file `<folder>/<stem>.states.npz`.
 

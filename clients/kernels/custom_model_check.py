@@ -296,5 +296,7 @@ def _check_vmap_gradients(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -
                         why if client else f"torch.func and autograd compute different gradients for {name}",
                     )
     except Exception as error:
+        if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
+            raise
         return CustomModelCheckResult("sequential", f"torch.func.vmap cannot run the model: {summarize_error(error)}")
     return CustomModelCheckResult("vmap", unused_parameters=unused[0] & unused[1])

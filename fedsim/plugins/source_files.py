@@ -25,8 +25,16 @@ def is_library_file(file: str) -> bool:
         or file.endswith(".pyx")  # Cython tracebacks name paths that do not exist here
         or path.startswith(FEDSIM_FOLDER + os.sep)
         or is_stdlib_or_site_packages_file(path)
+        or any(map(_is_installed_package, Path(path).parents))
         or _is_in_strategies_or_clients_folder(file)
     )
+
+
+@lru_cache(maxsize=4096)
+def _is_installed_package(folder: Path) -> bool:
+    """Recognize a package outside site-packages, as `pip install --target` leaves it, by its metadata."""
+    is_package = folder.name.isidentifier() and os.path.isfile(folder / "__init__.py")
+    return is_package and any(folder.parent.glob(f"{folder.name}-*.dist-info"))
 
 
 def _is_in_strategies_or_clients_folder(file: str) -> bool:

@@ -23,6 +23,7 @@ from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers, build_buffer_layout, evaluation_mode
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.restore_after_forward import add_noise_to_weights, restoring_module_tensors
+from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
 
 MAX_CLIENT_BYTES = 256 << 20
@@ -54,6 +55,8 @@ def choose_stateful_lanes(
         except torch.OutOfMemoryError:
             raise
         except Exception as error:
+            if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
+                raise
             problem = f"torch.func.vmap cannot run it: {summarize_error(error)}"
     if problem is not None:
         return KernelChoice("sequential", 1, f"{choice.reason}, and {problem}")

@@ -22,6 +22,7 @@ from fedsim.core import ClientData, Layout, LocalTrainingConfig
 from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.plugins.randomness import get_random_generator_states
+from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
 
 Positions = npt.NDArray[np.int64]
@@ -108,7 +109,11 @@ class LaneInputs:
             result = torch.func.vmap(function)(*arguments)
         except ClientTimeoutError:
             raise
-        except Exception:  # A true error is raised again when the caller loops.
+        except Exception as error:
+            # The loop rounds differently, so the choice must not depend on the free memory.
+            if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
+                raise
+            # A true error is raised again when the caller loops.
             result = None
         # A draw from NumPy or Python would be the same for all rows.
         if result is None or states != get_random_generator_states():

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.func import jacrev, vmap
 
 from fedsim.models.modules.tied_weights import call_with_parameters
+from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
 
 CHUNK_ELEMENTS = 1 << 22
@@ -42,7 +43,9 @@ def compute_fisher_information(module: nn.Module, loss: Loss, weights: dict[str,
             jacobians = compute_jacobians(weights, x[first : first + chunk_size])  # Each is (batch, rows, *shape).
         except torch.OutOfMemoryError:
             raise
-        except RuntimeError:  # torch.func cannot transform this module
+        except RuntimeError as error:  # torch.func cannot transform this module
+            if is_allocation_error(error):
+                raise
             return _compute_fisher_by_autograd(compute_scores, weights, x)
         total += torch.cat([jacobians[name].square().sum((0, 1)).flatten() for name in weights]).double()
     return total

@@ -169,7 +169,10 @@ def _extract_graph(root: nn.Module, source: fx.Node, nodes: Iterable[fx.Node], r
     for node in nodes:
         copies[node] = graph.node_copy(node, copies.__getitem__)
     graph.output(copies[result])
-    return fx.GraphModule(root, graph)
+    part = fx.GraphModule(root, graph)
+    # Each graph has its own class, whose `__call__` prints the traceback of an error even if a trial catches it.
+    type(part).__call__ = nn.Module.__call__
+    return part
 
 
 def _try_split(module: nn.Module, x: Tensor, split: _Split) -> FrozenBackbone | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 from collections.abc import Iterator, Sequence
@@ -109,7 +110,8 @@ def _download_from_hub(name: str, revision: str | None, with_code: bool, for_ima
     optional = [*_SETTINGS_PATTERNS, *VOCABULARY_PATTERNS, *(["*.py"] if with_code else [])]
     try:
         for weights in _WEIGHTS_PATTERNS:
-            directory = _download_snapshot(name, revision, [*settings, weights], optional)
+            with _allowing_unmatched_patterns():
+                directory = _download_snapshot(name, revision, [*settings, weights], optional)
             if any(directory.glob(weights)):
                 break
     except Exception as error:  # The client raises errors of its own, of its HTTP library and of the system.
@@ -204,3 +206,18 @@ def _hide_progress_bars() -> Iterator[None]:
         yield
     finally:
         enable_progress_bars()
+
+
+@contextmanager
+def _allowing_unmatched_patterns() -> Iterator[None]:
+    """Hide the hub's warning that no file matches. Most models have no folder of chat templates."""
+
+    def is_other_message(record: logging.LogRecord) -> bool:
+        return not record.getMessage().startswith("No files matched")
+
+    logger = logging.getLogger("huggingface_hub._snapshot_download")
+    logger.addFilter(is_other_message)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_other_message)
