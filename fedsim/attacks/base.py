@@ -133,7 +133,7 @@ class Attack:
     def choose_attackers(self, num_clients: int, seed: int) -> Attackers:
         """Return the attackers. They depend on neither the kind of attack nor the strategy."""
         mask = _mark_attackers(self.clients, self.share or 0.0, self.who, num_clients, seed)
-        return Attackers(mask, self.rounds, self.presence == "always")
+        return Attackers(mask, self.rounds, self.presence == "always", self.defines("poison_batch"))
 
     def create_client_hooks(self) -> tuple[ClientHooks, ...]:
         """Return the hook that runs the attack."""

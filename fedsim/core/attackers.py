@@ -17,6 +17,7 @@ class Attackers:
     mask : (N,) whether each client is an attacker.
     rounds : the first and the last round of the attack, or None for all. In other rounds, attackers are honest.
     are_always_present : whether they are in every cohort.
+    poison_batches : whether they train on false data.
 
     Examples
     --------
@@ -28,6 +29,7 @@ class Attackers:
     mask: npt.NDArray[np.bool_]
     rounds: tuple[int, int] | None = None
     are_always_present: bool = False
+    poison_batches: bool = False
 
     @property
     def always_present(self) -> npt.NDArray[np.int64]:

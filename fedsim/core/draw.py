@@ -16,7 +16,7 @@ class Draw:
     ----------
     clients : the ascending IDs of the clients that send.
     chances : each one's chance q_i of being drawn, in (0, 1].
-    skipped : the ascending IDs of the other available clients.
+    skipped : the ascending IDs of the other available clients. A rule gets only those that would have been in time.
 
     Examples
     --------

@@ -94,7 +94,20 @@ def _stored_updates_lagged_behind_their_mean(scenario: Scenario) -> bool:
     return rule is not None and rule.stores_updates and getattr(rule.get_correction(), "name", "") == "scaffnew"
 
 
+def _counted_late_clients_as_skipped(scenario: Scenario) -> bool:
+    has_deadline = scenario.devices is not None and scenario.devices.deadline_s is not None
+    draws = getattr(scenario.participation.select, "knows_chances", False)
+    return has_deadline and draws and getattr(scenario.strategy.rule, "probabilities", None) == "estimated"
+
+
+def _averaged_poisoned_buffers(scenario: Scenario) -> bool:
+    poisons = scenario.attack is not None and scenario.attack.defines("poison_batch")
+    return poisons and getattr(scenario.model, "norm", None) == "batch"
+
+
 NUMERICAL_FIXES = (
+    NumericalFix(4, _counted_late_clients_as_skipped, "Optimal sampling under a deadline"),
+    NumericalFix(4, _averaged_poisoned_buffers, "The mean of the buffers under poisoned batches"),
     NumericalFix(3, _stored_updates_lagged_behind_their_mean, "Scaffnew with stored updates"),
     NumericalFix(
         3,

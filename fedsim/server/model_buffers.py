@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from fedsim.core.aggregation_requests import BUFFERS as TRAINED_BUFFERS
-from fedsim.core.contracts import LinearSum
+from fedsim.core.contracts import Ids, LinearSum, Vector
 from fedsim.core.messages import BUFFERS
 from fedsim.server.steps import AggregationStep, ServerRound
 
@@ -16,14 +16,14 @@ class AverageBuffers(AggregationStep):
     def after_ask(self, round: ServerRound) -> None:
         """Request the weighted sum of the trained buffers."""
         if round.layout is not None and round.layout.buffers.num_writable_elements:
-            weights = round.population.weights[round.invited.clients]
+            weights = _get_weights(round, round.invited.clients)
             round.step_requests[BUFFERS] = LinearSum(weights, of=TRAINED_BUFFERS)
 
     def after_rule(self, round: ServerRound) -> None:
         """Write the mean into the model."""
         if round.layout is None or BUFFERS not in round.step_requests:
             return
-        total_weight = float(round.population.weights[round.cohort.clients].sum())
+        total_weight = float(_get_weights(round, round.cohort.clients).sum())
         if total_weight == 0.0:
             return
         first = round.layout.size
@@ -31,3 +31,11 @@ class AverageBuffers(AggregationStep):
         params = round.state.params.copy()
         params[first : first + count] = round.step_sums[BUFFERS][:count] / total_weight
         round.state = replace(round.state, params=params)
+
+
+def _get_weights(round: ServerRound, clients: Ids) -> Vector:
+    weights, attackers = round.population.weights[clients], round.population.attackers
+    if attackers is None or not attackers.poison_batches:
+        return weights
+    # An attack acts on the parameters alone. The statistics of poisoned batches would get past every robust rule.
+    return weights * ~attackers.mark(clients, round.number)

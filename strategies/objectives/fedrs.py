@@ -5,6 +5,8 @@ the logits and n_c the number of the client's training examples of class c, the 
 
     alpha o_c  if n_c = 0,     o_c  otherwise
 
+The model must return logits. fedsim warns if it ends in `log_softmax`.
+
 The authors' code scales by alpha + (1 - alpha) n_c / max n instead, and fluke treats up to two examples as none.
 """
 

@@ -1,6 +1,7 @@
 """What all robust rules share. A rule turns n rows g_i into the update v, of which up to f may be false.
 
-    rows      the participants' updates, or with `over: stored` the last update of all N clients (0 until they come)
+    rows      the participants' updates, or with `over: stored` the last update of all N clients (0 until they come),
+              or with `over: seen` the last update of those that have come
     then      each entry of `preaggregate` mixes the rows, and the rule's `aggregate` computes v
 
 Rows count equally, because an attacker can lie about its size. Ties go to the lower client ID. A row that is not finite
@@ -56,11 +57,12 @@ class AggregationContext:
 
 @dataclass(frozen=True)
 class RobustState:
-    """The previous update, and which of the N stored rows are false."""
+    """The previous update, which of the N stored rows are false, and with `over: seen` which exist."""
 
     previous: Vector
     is_false: Mask
     population: Population
+    is_seen: Mask | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,8 +88,9 @@ class RobustRule(Rule[RobustState]):
     f: Annotated[int, Ge(0)] | Annotated[float, Ge(0), Lt(1)] | Literal["oracle"] | None = None
     """The number of false rows to tolerate: an integer, a share of the rows (rounded down), or `oracle` for the true
     count. `trimmed_mean`, `krum`, `multi_krum`, `bulyan` and `nnm` require it, and the others do not use it."""
-    over: Literal["cohort", "stored"] = "cohort"
-    """Aggregate the participants' updates, or the last update of every client, which is 0 until it takes part."""
+    over: Literal["cohort", "stored", "seen"] = "cohort"
+    """Aggregate the participants' updates, or the last update of every client, which is 0 until it takes part.
+    `seen` leaves out the clients that have not yet taken part."""
     worker_momentum: Annotated[float, Ge(0), Lt(1)] = 0.0
     """b: a participant sends m_i <- b m_i + (1 - b) delta_i, from m_i = 0. Absent clients keep theirs."""
     preaggregate: tuple[AnyPreAggregation, ...] = ()
@@ -104,7 +107,7 @@ class RobustRule(Rule[RobustState]):
     @property
     def stores_updates(self) -> bool:  # type: ignore[override]  # It depends on an option.
         """Whether clients store their last update."""
-        return self.over == "stored"
+        return self.over != "cohort"
 
     @property
     def needs(self) -> tuple[str, ...]:
@@ -145,7 +148,8 @@ class RobustRule(Rule[RobustState]):
     def start(self, params: Parameters, population: Population) -> RobustState:
         """Start with no previous update and no false row."""
         previous = np.zeros(len(params) if self.keeps_previous else 0)
-        return RobustState(previous, np.zeros(population.num_clients, bool), population)
+        nobody = np.zeros(population.num_clients, bool)
+        return RobustState(previous, nobody, population, nobody if self.over == "seen" else None)
 
     def ask(self, state: RobustState, cohort: Cohort) -> dict[str, RowBlocks]:
         """Request the rows."""
@@ -161,10 +165,17 @@ class RobustRule(Rule[RobustState]):
             stored[cohort.clients] = is_false
             is_false = stored
             state = replace(state, is_false=stored)
+        if state.is_seen is not None:
+            is_seen = state.is_seen.copy()
+            is_seen[cohort.clients] = True
+            state = replace(state, is_seen=is_seen)
+            rows = rows if is_seen.all() else rows.select(np.flatnonzero(is_seen))
         context = AggregationContext(self.resolve_f(len(rows), int(is_false.sum())), state.previous, cohort.server)
         update, weights = self._mix_and_aggregate(rows, context) or (None, np.zeros(len(rows)))
         if update is not None and self.keeps_previous:
             state = replace(state, previous=update)
+        if weights is not None and state.is_seen is not None:
+            weights = np.bincount(np.flatnonzero(state.is_seen), weights, len(state.is_seen))
         split = None if weights is None else self._split_weights(weights, cohort)
         return StepResult(state, update, {SKIPPED: float(update is None)}, split)
 

@@ -83,8 +83,19 @@ class RunSelection:
         self.strategy.draw = None
         chosen, draw = run_select(self._selector, state.selector, self._round)
         cohort = np.union1d(chosen, added)
-        self.strategy.draw = None if draw is None else _add_certain_clients(draw, cohort)
+        if draw is not None:
+            draw = replace(draw, skipped=self._keep_clients_in_time(round, draw.skipped))
+            self.strategy.draw = _add_certain_clients(draw, cohort)
         self.environment.set_cohort(round, cohort, present, tuple(clients.questions))
+
+    def _keep_clients_in_time(self, round: int, clients: Ids) -> Ids:
+        """Drop those that would have missed the deadline, since a rule counts a skipped client toward its p_i."""
+        clock = self.environment.clock
+        if clock is None or clock.deadline_s is None:
+            return clients
+        sizes = self.environment.account.predict_bytes(round, clients)
+        seconds = clock.compute_completion_seconds(round, clients, self.environment.local_steps[clients], *sizes)
+        return clients[seconds <= clock.deadline_s]
 
     def observe(
         self, state: SelectionState | None, attendance: RoundAttendance, outcome: RoundResult
