@@ -13,13 +13,14 @@ from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic.errors import PydanticUserError
 from pydantic_core import ErrorDetails
 
+from fedsim.compat.signatures import list_users_members
 from fedsim.core import Problem, ScenarioError, Strategy
 from fedsim.core.config.annotations import get_container_item_type, get_union_members
 from fedsim.core.config.key_aliases import resolve_field_name
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.data.partitions.indices import Indices, find_indices
 from fedsim.plugins.errors import InvalidPluginError, PluginError, running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
+from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig, is_yaml_serializable
 from fedsim.plugins.reference import PythonObjectInScenario
 from fedsim.plugins.typo_suggestions import find_closest_name
 from fedsim.scenario.config_types import (
@@ -28,6 +29,7 @@ from fedsim.scenario.config_types import (
     get_config_keys,
     get_values_allowed_by_annotation,
 )
+from fedsim.scenario.count_limits import check_count_limits
 from fedsim.scenario.error_messages import (
     describe_type,
     did_you_mean,
@@ -166,9 +168,15 @@ def validate_config(
     if issubclass(cls, PluginConfig):  # A plugin's config class already holds its reference.
         known = {name: key for name, key in known.items() if name != cls.key}
         node = MappingNode({name: entry for name, entry in node.entries.items() if name != cls.key}, node.location)
+        if _report_unannotated_options(node, cls, known, path, report):
+            return INVALID
     if {"clients", "partition"} <= known.keys():
         node = _add_clients_of_split_file(node, known["partition"], report.folder)
     values, valid = validate_section_keys(node, known, path, key, report, others=others)
+    # The limits come first, because even the other checks can take time in proportion to a count.
+    for name, message in check_count_limits(cls, values):
+        report.add_problem(node.entries[name].node.location, (*path, name), message)
+        values[name] = INVALID
     if cls is Indices:
         values["folder"] = report.folder
     if any(value is INVALID for value in values.values()) or any(
@@ -208,6 +216,18 @@ def _add_clients_of_split_file(data: MappingNode, partition: ConfigKeySpec, fold
     # An invalid partition is reported by the caller, and `clients` is not at fault then.
     count = ScalarNode(1 if fixed is None else fixed.count_clients(), entry.key_location)
     return MappingNode({**data.entries, "clients": MappingEntry(entry.key_location, count)}, data.location)
+
+
+def _report_unannotated_options(
+    node: MappingNode, cls: type, known: Mapping[str, ConfigKeySpec], path: KeyPath, report: ValidationContext
+) -> bool:
+    members = list_users_members(cls)
+    names = [name for name in node.entries if name not in known and is_yaml_serializable(members.get(name, cls))]
+    for name in names:
+        example = f"{name}: {type(members[name]).__name__} = {members[name]!r}"
+        text = f"is a class attribute of {cls.__name__}; an option needs a type annotation, as in `{example}`"
+        report.add_problem(node.entries[name].key_location, (*path, name), text)
+    return bool(names)
 
 
 def _attribute_errors_to_plugin(cls: type) -> AbstractContextManager[None]:

@@ -12,6 +12,7 @@ from fedsim.core.contracts import Ids
 from fedsim.data.table import Table
 from fedsim.data.text import Text
 from fedsim.scenario.checks.features import HUGE_VECTOR_SIZE
+from fedsim.scenario.checks.idle_settings import find_empty_shares, find_late_rounds
 from fedsim.scenario.checks.memory_warnings import explain_outsized_stored_updates, find_ineffective_memory_options
 from fedsim.scenario.checks.no_participants import explain_why_no_client_update_arrives
 from fedsim.scenario.checks.privacy_validity import list_uncovered_uses
@@ -102,8 +103,6 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
         yield ("strategy", "consensus_lr"), f"{text}; set it, for example to 0.2 for top-10 %"
     for key, reason in find_ineffective_memory_options(scenario):
         yield ("memory", key), f"has no effect, because {reason}"
-    if outsized := explain_outsized_stored_updates(scenario):
-        yield ("memory", "of"), outsized
     if withheld := explain_withheld_epsilon(scenario):
         yield ("strategy", "dp_delta"), f"no epsilon is reported, because {withheld}"
     if (privacy := scenario.effective_privacy) is not None and privacy.delta is not None:
@@ -122,6 +121,16 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
             )
     yield from ((("strategy", key), text) for key, text in _find_ineffective_strategy_options(rule))
     yield from _find_server_type_warnings(scenario)
+    yield from _find_idle_settings(scenario)
+
+
+def _find_idle_settings(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield the warnings that an entry of `compare:` can cause without setting their key."""
+    if outsized := explain_outsized_stored_updates(scenario):
+        yield ("memory", "of"), outsized
+    yield from find_late_rounds(scenario)
+    if scenario.num_clients is not None and not scenario.pooled:
+        yield from find_empty_shares(scenario, scenario.num_clients)
 
 
 def _find_server_type_warnings(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
@@ -159,19 +168,22 @@ def _find_ineffective_strategy_options(rule: Strategy) -> Iterator[tuple[str, st
 def _find_ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (key path, reason) for each option that is set in an entry of `compare:` but has no effect."""
     variants = scenario.origin.variants if scenario.origin is not None else ()
+    common = set(_find_idle_settings(scenario))
     for variant in variants:
         if _is_misleading_label(variant, scenario):
             text = f"is only a label here, so this entry runs {variant.scenario.strategy.name}"
             yield ("compare", str(variant.position), "name"), f"{text}; add `strategy: {variant.name}`, or rename it"
+        own = set(_find_idle_settings(variant.scenario)) - common
         for path, text in _find_ineffective_options(variant.scenario):
-            if ".".join(path) in variant.overridden_keys or text == explain_outsized_stored_updates(variant.scenario):
+            if ".".join(path) in variant.overridden_keys or (path, text) in own:
                 yield ("compare", str(variant.position), *path), text
     rules, taken = scenario.compare or (), {variant.position for variant in variants}
     indices = (index for index in range(len(rules) + len(taken)) if index not in taken)
     for index, rule in zip(indices, rules, strict=False):
         yield from ((("compare", str(index), key), text) for key, text in _find_ineffective_strategy_options(rule))
-        if outsized := explain_outsized_stored_updates(replace(scenario, strategy=rule)):
-            yield ("compare", str(index), "memory", "of"), outsized
+        for path, text in _find_idle_settings(replace(scenario, strategy=rule)):
+            if (path, text) not in common:
+                yield ("compare", str(index), *(path[1:] if path[0] == "strategy" else path)), text
 
 
 def _is_misleading_label(variant: Variant, scenario: Scenario) -> bool:

@@ -1,0 +1,110 @@
+"""Find the shares that round to no client, and the rounds that lie after the end of the run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import fields
+from typing import Any
+
+from fedsim.attacks import Attack
+from fedsim.data.partitions.label_noise import LabelNoise
+from fedsim.data.partitions.label_swap import LabelSwap
+from fedsim.models.lora.config import TwoLevelRanks
+from fedsim.optimizers.schedules.step import Step
+from fedsim.optimizers.server.amplify import Amplify
+from fedsim.participation.distributions import TwoLevelProbabilities
+from fedsim.participation.held_out_clients import draw_held_out_clients
+from fedsim.participation.modulations.staircase import Staircase
+from fedsim.participation.processes.groups import ClientGroup, Groups
+from fedsim.participation.speeds import TwoSpeeds
+from fedsim.scenario.checks.features import Key
+from fedsim.scenario.checks.needs import walk_configs
+from fedsim.scenario.checks.robustness import list_row_counts
+from fedsim.scenario.checks.triggers import ProblemIterator
+from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario
+from fedsim.strategies.clusters.clustered import Clustered
+from fedsim.strategies.corrections.amplified_scaffold import AmplifiedScaffold
+from fedsim.strategies.peers.asynchronous_gossip import AsynchronousGossip, ConstantMessageDelay, UniformMessageDelay
+from fedsim.strategies.robust import RobustRule
+
+TWO_LEVELS = (TwoLevelProbabilities, TwoLevelRanks, TwoSpeeds)
+SHARES_OF_CLIENTS = (Attack, LabelNoise, LabelSwap, *TWO_LEVELS)
+"""The configs whose `share` is rounded to whole clients, and which accept none."""
+
+
+def walk_scenario(scenario: Scenario) -> Iterator[tuple[Key, Any]]:
+    """Yield each config of a run with its key, parents first."""
+    for section in fields(scenario):
+        if section.name not in STUDY_SECTIONS and section.name != "origin":
+            yield from walk_configs(getattr(scenario, section.name), (section.name,))
+
+
+def find_late_rounds(scenario: Scenario) -> ProblemIterator:
+    """Yield (key path, warning) for each setting that would first act after the end."""
+    for path, config in walk_scenario(scenario):
+        unit, last = "round", scenario.rounds
+        if isinstance(config, Step) and config.by == "step":
+            unit, last = "local step", scenario.client.local_steps or config.every + 1
+        for key, first in _list_first_rounds(config).items():
+            if first > last:
+                yield (*path, key), f"is never reached: it needs {first:,} {unit}s, but there are {last:,}"
+
+
+def _list_first_rounds(config: object) -> dict[str, int]:
+    match config:
+        case Attack(rounds=(first, _)):
+            return {"rounds": first}
+        case ClientGroup():
+            return {"joins_at": config.joins_at, "leaves_at": config.leaves_at or 1}
+        case Step():
+            return {"every": config.every + 1}
+        case Amplify() | AmplifiedScaffold():
+            return {"period": config.period}
+        case Staircase():
+            return {"period": (config.period + 1) // 2 + 1}
+        case Clustered():
+            return {"after": config.after + 1}
+        case AsynchronousGossip():
+            return {"interval": config.interval[0]}
+        case ConstantMessageDelay():
+            return {"ticks": config.ticks + 1}
+        case UniformMessageDelay():
+            return {"low": config.low + 1}
+    return {}
+
+
+def find_empty_shares(scenario: Scenario, num_clients: int) -> ProblemIterator:
+    """Yield (key path, warning) for each share that selects no client that trains. A share of 0 is intended."""
+    sizes: dict[Key, int] = {(): num_clients}
+    for path, config in walk_scenario(scenario):
+        size = next(sizes[path[:end]] for end in range(len(path), -1, -1) if path[:end] in sizes)
+        if isinstance(config, Groups):
+            ends = config.compute_client_id_boundaries(size)
+            sizes |= {(*path, "groups", str(k)): ends[k + 1] - ends[k] for k in range(len(config.groups))}
+        elif isinstance(config, SHARES_OF_CLIENTS) and config.share and config.share < 1:
+            count, subject = round(config.share * size), f"{config.share:g} of {size:,} clients rounds to"
+            if count == 0:
+                yield (*path, "share"), f"has no effect, because {subject} none; raise it"
+            elif count == size and isinstance(config, TWO_LEVELS):
+                yield (*path, "share"), f"{subject} all of them, so `low` has no effect; lower it"
+        elif isinstance(config, RobustRule) and config.needs_f and isinstance(config.f, float) and config.f:
+            attack = scenario.attack
+            added = 0 if attack is None else len(attack.choose_attackers(size, scenario.seed).always_present)
+            rows = list_row_counts(config, scenario.participation, scenario.server, size, added)
+            if rows and not config.resolve_f(rows[0]):
+                yield (
+                    (*path, "f"),
+                    f"has no effect, because {config.f:g} of {rows[0]:,} rows rounds down to 0; raise it",
+                )
+    yield from _find_held_out_attackers(scenario, num_clients)
+
+
+def _find_held_out_attackers(scenario: Scenario, num_clients: int) -> ProblemIterator:
+    attack, share = scenario.attack, scenario.evaluate.held_out
+    if attack is None or share is None or not 0 < round(share * num_clients) < num_clients:
+        return
+    attackers = attack.choose_attackers(num_clients, scenario.seed).mask
+    if count := int((attackers & draw_held_out_clients(share, num_clients, scenario.seed)).sum()):
+        text = f"with seed {scenario.seed}, evaluate.held_out removes {count} of the {attackers.sum()} attackers"
+        key = "share" if attack.clients is None else "clients"
+        yield ("attack", key), f"{text}, which then never train; list other clients in `attack.clients`"
