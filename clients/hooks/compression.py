@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, cast
 
@@ -15,8 +15,7 @@ from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.client_hooks import Rows
 from fedsim.models.lora import Lora
 from fedsim.models.lora.factors import mask_parameters_frozen_in_round
-from fedsim.pipeline.hook_list import BuiltInHook
-from fedsim.pipeline.runner import ClientHookRunner
+from fedsim.pipeline.hook_list import STATISTIC, BuiltInHook, TaskContext
 
 
 @dataclass(frozen=True)
@@ -25,19 +24,19 @@ class _Compression(BuiltInHook):
     lora: Lora | None = None
     is_for_update: ClassVar[bool] = False
 
-    def bind(self, run: ClientHookRunner) -> ClientHooks | None:
-        if run.task.instructions.skips_communication:
+    def bind(self, context: TaskContext) -> ClientHooks | None:
+        if context.task.instructions.skips_communication:
             return None
-        paused = mask_parameters_frozen_in_round(self.lora, run.hooks.setup.layout, run.task.round)
+        paused = mask_parameters_frozen_in_round(self.lora, context.setup.layout, context.task.round)
         compressor = UplinkCompressor(
             self.settings,
-            cast(ClientStore, run.store).memories,
-            run.trainer.get_learning_rate,
-            run.arrival_round,
+            cast(ClientStore, context.store).memories,
+            context.get_learning_rate,
+            context.arrival_round,
             None if paused is None else ~paused,
-            run.start_rounds,
+            context.start_rounds,
         )
-        return _UpdateUpload(run, compressor) if self.is_for_update else _VectorUpload(run, compressor)
+        return (_UpdateUpload if self.is_for_update else _VectorUpload)(compressor, context.store.move_array)
 
 
 class CompressUpdate(_Compression):
@@ -59,29 +58,26 @@ class CompressVectors(_Compression):
 
 @dataclass(frozen=True)
 class _VectorUpload(BuiltInHook):
-    run: ClientHookRunner
     compressor: UplinkCompressor
+    move_array: Callable[[Rows], Rows]
 
     def before_upload(self, inputs: ClientHookInputs, vectors: Mapping[str, Rows]) -> Mapping[str, Rows]:
-        run = self.run
-        names = [name for name in run.model_vectors if name in run.sent_names]
-        return {name: self._compress(name, inputs, vectors[name], run.get_server_copy(name)) for name in names}
+        names = [name for name in inputs.server_copies if name in inputs.sent_names]
+        return {name: self._compress(name, inputs, vectors[name], inputs.server_copies[name]) for name in names}
 
     def _compress(self, name: str, inputs: ClientHookInputs, rows: Rows, known: Rows | None = None) -> Rows:
-        return self.run.store.move_array(
-            self.compressor.compress_and_decode(name, inputs.clients, rows, known, inputs.mask)
-        )
+        return self.move_array(self.compressor.compress_and_decode(name, inputs.clients, rows, known, inputs.mask))
 
 
 class _UpdateUpload(_VectorUpload):
     def before_upload(self, inputs: ClientHookInputs, vectors: Mapping[str, Rows]) -> Mapping[str, Rows]:
-        run, compressor = self.run, self.compressor
+        compressor = self.compressor
         decoded = {}
-        if run.lane.scalars is not None:  # The client's code has encoded these itself.
+        if inputs.sends_scalars:
             compressor.add_squared_norms(vectors[DELTA])
         else:
             decoded[DELTA] = self._compress(DELTA, inputs, vectors[DELTA])
-        run.statistics["delta_square"] = compressor.squared_norm_sum
+        decoded[STATISTIC + "delta_square"] = np.array(compressor.squared_norm_sum)
         if compressor.settings.rescales_memories:
             decoded[LAST_SENT_ROUND] = compressor.get_training_rounds(inputs.clients).astype(np.float32)
         return decoded | compressor.pending_errors

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 from fedsim.clients.parameters_frozen_per_round import ParametersFrozenThisRound
 from fedsim.core import ClientHookInputs, ClientHooks
-from fedsim.core.aggregation_requests import DELTA
+from fedsim.core.aggregation_requests import DELTA, ClientBatchVectors, NodeRequest
 from fedsim.core.client_hooks import Rows
 from fedsim.core.messages import LORA_CARRY_FACTORS
 from fedsim.models.lora import Lora
 from fedsim.models.lora.factors import mask_parameters_frozen_in_round
-from fedsim.pipeline.hook_list import BuiltInHook
-from fedsim.pipeline.runner import ClientHookRunner
+from fedsim.pipeline.hook_list import BuiltInHook, TaskContext
+from fedsim.pipeline.protocols import StoredArrays
 
 
 @dataclass(frozen=True)
@@ -22,29 +22,28 @@ class FillPausedFactors(BuiltInHook):
 
     lora: Lora
 
-    def bind(self, run: ClientHookRunner) -> ClientHooks | None:
-        mask = mask_parameters_frozen_in_round(self.lora, run.hooks.setup.layout, run.task.round)
+    def bind(self, context: TaskContext) -> ClientHooks | None:
+        mask = mask_parameters_frozen_in_round(self.lora, context.setup.layout, context.task.round)
         if mask is None:
             return None
-        paused = ParametersFrozenThisRound(mask, run.store.move_array)
-        run.sum_filters.append(paused.zero_untrained_entries_for_sum)
-        return _Filling(run, paused)
+        return _Filling(context.store, ParametersFrozenThisRound(mask, context.store.move_array))
 
 
 @dataclass(frozen=True)
 class _Filling(BuiltInHook):
-    run: ClientHookRunner
+    store: StoredArrays
     paused: ParametersFrozenThisRound
 
     def before_upload(self, inputs: ClientHookInputs, vectors: Mapping[str, Rows]) -> Mapping[str, Rows]:
-        run, paused = self.run, self.paused
+        store, paused = self.store, self.paused
         filled = {
-            name: paused.fill_untrained_entries(vectors[name], run.get_server_copy(name))
-            for name in (DELTA, *run.model_vectors)
+            name: paused.fill_untrained_entries(vectors[name], inputs.server_copies.get(name))
+            for name in (DELTA, *inputs.server_copies)
         }
-        if DELTA in run.store:
+        if DELTA in store:
             factors = inputs.per_client.get(LORA_CARRY_FACTORS)
-            filled[DELTA] = paused.fill_from_stored_updates(
-                vectors[DELTA], *run.store.read(DELTA, inputs.clients), factors
-            )
+            filled[DELTA] = paused.fill_from_stored_updates(vectors[DELTA], *store.read(DELTA, inputs.clients), factors)
         return filled
+
+    def filter_terms(self, request: NodeRequest, terms: ClientBatchVectors) -> ClientBatchVectors:
+        return self.paused.zero_untrained_entries_for_sum(request, terms)

@@ -13,8 +13,7 @@ from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.client_hooks import Rows
 from fedsim.core.messages import TRIAL_ROWS
 from fedsim.core.rng import Mask
-from fedsim.pipeline.hook_list import BuiltInHook
-from fedsim.pipeline.runner import ClientHookRunner
+from fedsim.pipeline.hook_list import BuiltInHook, TaskContext
 
 COMMON_ROW = "attack"
 """The name of the colluders' row in `Task.from_trial`."""
@@ -59,11 +58,11 @@ class RunAttack(BuiltInHook):
         """Declare that uploads change. The result of `bind` does that."""
         raise NotImplementedError
 
-    def bind(self, run: ClientHookRunner) -> ClientHooks | None:
+    def bind(self, context: TaskContext) -> ClientHooks | None:
         """Return the hook for a task's attackers, if it has any."""
-        setup, task = run.hooks.setup, run.task
+        setup, task = context.setup, context.task
         attackers = self.attack.choose_attackers(setup.data.num_clients, setup.seed)
-        has_attackers = bool(attackers.mark(task.clients, run.arrival_round).any())
+        has_attackers = bool(attackers.mark(task.clients, context.arrival_round).any())
         poisons = has_attackers and self.attack.defines("poison_batch")
         if task.is_trial:
             return (_PoisonAndShow if poisons else _Show)(self.attack, attackers.mask, setup)
@@ -72,7 +71,7 @@ class RunAttack(BuiltInHook):
         if task.instructions.skips_communication:
             return _Poison(self.attack, attackers.mask, setup) if poisons else None
         common = None if task.from_trial is None else task.from_trial[COMMON_ROW]
-        return (_PoisonAndForge if poisons else _Forge)(self.attack, attackers.mask, setup, run.arrival_round, common)
+        return (_PoisonAndForge if poisons else _Forge)(self.attack, attackers.mask, setup, common)
 
 
 @dataclass(frozen=True, eq=False)
@@ -80,7 +79,6 @@ class _BoundAttack(ClientHooks):
     attack: Attack
     is_attacker: Mask
     setup: ClientSetup
-    round: int = 0
     common_row: Rows | None = None
 
 
@@ -96,7 +94,7 @@ class _Forge(_BoundAttack):
         rows = vectors[DELTA].copy()
         for position in np.flatnonzero(self.is_attacker[inputs.clients]).tolist():
             row = np.array(rows[position] if self.common_row is None else self.common_row, np.float64)
-            attacker = Attacker(int(inputs.clients[position]), self.round, self.setup)
+            attacker = Attacker(int(inputs.clients[position]), inputs.arrival_round, self.setup)
             # An attacker may send infinity.
             with np.errstate(over="ignore", invalid="ignore"):
                 rows[position] = self.attack.forge(row, attacker).astype(rows.dtype)

@@ -31,6 +31,7 @@ from fedsim.pipeline import run_clients
 from fedsim.pipeline.hook_list import HookList
 from fedsim.pipeline.runner import ClientHookRunner
 from fedsim.pipeline.sums import RunningSums
+from fedsim.plugins.hook_collection import collect_hooks
 from fedsim.plugins.randomness import get_random_generator_states
 
 
@@ -213,8 +214,7 @@ def _declare_hooks(rule: Rule, problem: QuadraticProblem) -> HookList:
     clients: Any = QuadraticClients(problem.centers, problem.curvature, problem.steps, problem.lr)
     size = problem.centers.shape[1]
     setup = ClientSetup(Layout(("w",), ((size,),)), 0, clients, lambda: np.full(size, problem.start, np.float32))
-    parts = (*getattr(rule, "create_client_hooks", tuple)(), rule, rule.get_correction())
-    return HookList((part for part in parts if part is not None and not part.has_no_hooks), setup)
+    return HookList((hook for hook in collect_hooks(rule) if not hook.has_no_hooks), setup)
 
 
 def _build_instructions(rule: Rule, current: SimulationState, cohort: Cohort) -> ClientInstructions:

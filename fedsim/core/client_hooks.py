@@ -14,7 +14,7 @@ interface (`fedsim.clients.device_arrays`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import reduce
 from math import prod
@@ -43,6 +43,13 @@ OWN_MODEL_OFFSET = "own model ahead"
 
 It is part of the model's download and adds no traffic.
 """
+SENT_MODELS = "sent models"
+"""The name of the `per_client` array that holds the `models` of `ClientInstructions`."""
+
+
+def detach(value: Any) -> Any:
+    """Return a tensor in a form that NumPy can read, and any other value as it is."""
+    return value.detach().cpu() if hasattr(value, "detach") else value
 
 
 @dataclass(frozen=True)
@@ -56,6 +63,8 @@ class ClientInstructions:
     proximal_mu : FedProx's coefficient. Clients add proximal_mu * (local model - starting model) to every gradient.
     lr_factor : a factor for the clients' learning rate in this round.
     skips_communication : the round has no communication. Clients only train locally, and metrics are still recorded.
+    models : one row (d,) per participant, which it receives instead of the global parameters. It trains from this row,
+        and its update is measured from it.
 
     Examples
     --------
@@ -69,9 +78,13 @@ class ClientInstructions:
     proximal_mu: float = 0.0
     lr_factor: float = 1.0
     skips_communication: bool = False
+    models: Any = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
-        numbers = {name: np.asarray(values, np.float64) for name, values in self.per_client.items()}
+        # The models travel like any other array with a row per client.
+        arrays = self.per_client if self.models is None else {**self.per_client, SENT_MODELS: self.models}
+        object.__setattr__(self, "models", None)
+        numbers = {name: np.asarray(detach(values), np.float64) for name, values in arrays.items()}
         object.__setattr__(self, "per_client", numbers)  # Messages hold float64.
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
@@ -178,7 +191,7 @@ class ClientHookInputs:
     Attributes
     ----------
     round : the round number. The first round is 1.
-    params : (d,) the global model.
+    params : (d,) the global model, or (C, d) if each client has received its own.
     stored : the arrays (C, ...) that the clients stored earlier, by name. A new client has the initial values.
     has_stored : (C,) whether each client has stored arrays.
     shared : the arrays that the server sent to all clients.
@@ -193,6 +206,10 @@ class ClientHookInputs:
     draw_round : the number that keys random draws. It differs from `round` if a client trains twice from one model.
     initial_losses : (C,) each client's loss at the global model, over all its examples. It is only computed for hooks
         that set `needs_initial_loss`.
+    arrival_round : the round in which the server gets the updates. Under a buffered server, it can follow `round`.
+    sent_names : the names of the vectors that the server asks for.
+    server_copies : in `before_upload`, the server's copy (C, d) of each further model-sized vector so far, or None.
+    sends_scalars : in `before_upload`, whether the training code has already encoded the update as a few numbers.
     """
 
     round: int
@@ -209,6 +226,10 @@ class ClientHookInputs:
     mask: npt.NDArray[np.bool_] | None = None
     draw_round: int | None = None
     initial_losses: npt.NDArray[np.float64] | None = None
+    arrival_round: int = 0
+    sent_names: frozenset[str] = frozenset()
+    server_copies: Mapping[str, Rows | None] = field(default_factory=dict)
+    sends_scalars: bool = False
 
     @property
     def num_examples(self) -> _Ids:
@@ -542,11 +563,6 @@ def overrides(hook: ClientHooks, *methods: str) -> bool:
     """Return whether a hook defines any of these methods itself."""
     cls = type(hook)
     return any(getattr(cls, name) is not getattr(ClientHooks, name) or is_patched(cls, name) for name in methods)
-
-
-def collect_uploads(hooks: Iterable[ClientHooks], setup: ClientSetup) -> dict[str, Shape]:
-    """Return the shapes of the further arrays that the hooks send."""
-    return {name: tuple(shape) for hook in hooks for name, shape in hook.declare_uploads(setup).items()}
 
 
 def combine_masks(

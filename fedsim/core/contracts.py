@@ -455,8 +455,8 @@ class Rule(Strategy[StateT], ClientHooks, ABC):
     `start` creates the state, `ask` requests weighted sums of the clients' updates, and `step` turns these sums into
     the model update. For type checking, give the state's type as in `Rule[MyState]`.
 
-    A rule must not modify itself, its arguments or global variables. Its state consists of arrays and numbers, nested
-    in dataclasses, tuples or dicts, so that it can be checkpointed.
+    A rule must not modify itself, its arguments or global variables. Its state consists of arrays, tensors and
+    numbers, nested in dataclasses, tuples or dicts, so that it can be checkpointed.
 
     Set `stores_updates = True` to use the clients' previous updates. To change local training, override the methods of
     `ClientHooks`, and send them data with `build_instructions`. `cohort.server` gives the current model and can run it.

@@ -13,6 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import MISSING, Field, fields, is_dataclass, replace
 from functools import cache, partial, reduce
+from importlib import import_module
 from pathlib import Path
 from typing import IO, Any, Self, TypeVar
 
@@ -90,7 +91,23 @@ def flatten_state(state: Any, prefix: str = "") -> Arrays:
                 )
             arrays |= parts
         return arrays
+    if _is_tensor(state):
+        # NumPy lacks bfloat16, which float32 holds exactly.
+        is_narrow = state.is_floating_point() and state.element_size() < 4
+        return {prefix: (state.float() if is_narrow else state).numpy(force=True)}
     return {} if state is None else {prefix: np.asarray(str(state) if _exceeds_64_bit_integer(state) else state)}
+
+
+def _is_tensor(value: Any) -> bool:
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(value, torch.Tensor) and value.layout == torch.strided
+
+
+def _restore_tensor(array: npt.NDArray[Any], dtype: str, requires_grad: bool, template: Any) -> Any:
+    # Only a state with tensors needs PyTorch.
+    torch = import_module("torch")
+    device = template.device if _is_tensor(template) else "cpu"
+    return torch.tensor(array, dtype=getattr(torch, dtype), device=device, requires_grad=requires_grad)
 
 
 def _exceeds_64_bit_integer(value: Any) -> bool:
@@ -103,8 +120,8 @@ def pack_state(state: Any) -> Arrays:
 
     Raises
     ------
-    UnsavableError : the state contains something other than numbers, strings, arrays and None, nested in dataclasses,
-        mappings and sequences.
+    UnsavableError : the state contains something other than numbers, strings, arrays, tensors and None, nested in
+        dataclasses, mappings and sequences.
     """
     outline = json.dumps(_describe_state_structure(state, ""), separators=(",", ":"))
     return flatten_state(state) | {OUTLINE: np.frombuffer(outline.encode(), np.uint8)}
@@ -150,10 +167,12 @@ def _describe_state_structure(value: Any, prefix: str) -> Any:
         return "digits" if _exceeds_64_bit_integer(value) else "plain"
     if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
         return "array" if isinstance(value, np.ndarray) else "number"
+    if _is_tensor(value):
+        return ["tensor", [str(value.dtype).removeprefix("torch."), value.requires_grad]]
     detail = " of objects" if isinstance(value, np.ndarray) else ""
     raise UnsavableError(
         f"{prefix or 'the state'} is a {type(value).__name__}{detail}, which cannot be saved; "
-        "use numbers, strings and arrays"
+        "use numbers, strings, arrays and tensors"
     )
 
 
@@ -234,6 +253,8 @@ def _restore_state_value(
     stored = arrays[prefix]
     if kind == "array":
         return np.array(stored)
+    if kind == "tensor":
+        return _restore_tensor(stored, parts[0], parts[1], template)
     if kind == "digits":
         return int(stored.item())
     return stored.item() if kind == "plain" else stored[()]

@@ -24,6 +24,7 @@ from fedsim.participation.modulations.config import Modulation
 from fedsim.participation.selector import Selection, get_adaptive_selector
 from fedsim.participation.selectors import AnySelection
 from fedsim.pipeline.reports import SendReports
+from fedsim.plugins.hook_collection import collect_hooks
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,10 +80,8 @@ class Participation(ABC):
     def create_client_hooks(self) -> tuple[ClientHooks, ...]:
         """Return the hooks with which the clients measure and send what the selector needs."""
         selector = get_adaptive_selector(self)
-        if selector is None:
-            return ()
-        sending = (SendReports(tuple(selector.reports)),) if selector.reports else ()
-        return *selector.create_client_hooks(), *sending
+        sending = (SendReports(tuple(selector.reports)),) if selector is not None and selector.reports else ()
+        return *collect_hooks(self.select), *sending
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> ParticipationProcess:
         """Build the participation process without time-varying probabilities (`modulate`) or sampling (`select`).

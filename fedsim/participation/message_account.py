@@ -16,7 +16,7 @@ from math import prod
 import numpy as np
 
 from fedsim.core.aggregation_requests import BUFFERS, DELTA, ROUNDING_ERROR_PREFIX, UNSENT_PREFIX, NodeRequest
-from fedsim.core.client_hooks import OWN_MODEL_OFFSET, ClientInstructions, Shape
+from fedsim.core.client_hooks import OWN_MODEL_OFFSET, SENT_MODELS, ClientInstructions, Shape
 from fedsim.core.codec import VALUE_BYTES, Codec
 from fedsim.core.contracts import Ids
 from fedsim.core.model_layout import Layout
@@ -54,7 +54,9 @@ def describe_messages(
     if instructions.skips_communication:
         return None
     shared = [array.size for name, array in instructions.shared.items() if _is_counted(name)]
-    rows = [prod(array.shape[1:]) for array in instructions.per_client.values() if array.ndim > 1]
+    # A client's own model takes the place of the global one.
+    per_client = (array for name, array in instructions.per_client.items() if name != SENT_MODELS)
+    rows = [prod(array.shape[1:]) for array in per_client if array.ndim > 1]
     names = {DELTA, *(request.of for request in requests)} - {BUFFERS}
     uploads = frozenset(name for name in names if not name.startswith((ROUNDING_ERROR_PREFIX, UNSENT_PREFIX)))
     return RoundMessages(tuple(VALUE_BYTES * size for size in shared + rows), uploads, paused)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from inspect import unwrap
@@ -13,23 +13,50 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.compat.patches import is_patched
-from fedsim.core import ClientHooks, ClientSetup, Correction, Rule, ScenarioError
-from fedsim.core.aggregation_requests import BUFFERS, DELTA
+from fedsim.core import ClientHooks, ClientSetup, Correction, Rule, ScenarioError, Task
+from fedsim.core.aggregation_requests import BUFFERS, DELTA, ClientBatchVectors, NodeRequest
 from fedsim.core.client_hooks import HOOK_METHODS, Shape
-from fedsim.plugins.extension_point import PluginConfig
+from fedsim.pipeline.protocols import StoredArrays
+from fedsim.plugins.extension_point import is_users
 
 _FILE_NAME = re.compile(r"[\w .-]+")
 
 
+STATISTIC = "statistic "
+"""The prefix of a name under which a hook returns one number for the statistics of the node's reply."""
+
+
+@dataclass(frozen=True)
+class TaskContext:
+    """What stays the same for all lanes of a task.
+
+    Attributes
+    ----------
+    arrival_round : the round in which the server receives the updates.
+    start_rounds : by client, the round in which it trained, if that is not the arrival round.
+    """
+
+    task: Task
+    setup: ClientSetup
+    store: StoredArrays
+    get_learning_rate: Callable[[int], float]
+    arrival_round: int
+    start_rounds: Mapping[int, int] | None
+
+
 class BuiltInHook(ClientHooks):
-    """A hook that stands for a part of the simulator, such as compression. It gets and returns all vectors."""
+    """A hook that stands for a part of the simulator, such as compression. Its uploads are taken as they are."""
 
     reads_client_state: ClassVar[bool] = False
     """Whether training depends on what the client stored, so that it cannot happen ahead of time."""
 
-    def bind(self, run: Any) -> ClientHooks | None:
-        """Return the hook to use in a task's `ClientHookRunner`, or None to skip it."""
+    def bind(self, context: TaskContext) -> ClientHooks | None:
+        """Return the hook to use in a task, or None to skip it."""
         return self
+
+    def filter_terms(self, request: NodeRequest, terms: ClientBatchVectors) -> ClientBatchVectors:
+        """Change the terms of a sum, but not what is stored."""
+        return terms
 
 
 @dataclass(frozen=True)
@@ -43,7 +70,7 @@ class DeclaredHook:
 
     @cached_property
     def is_custom(self) -> bool:
-        return isinstance(self.hook, PluginConfig)
+        return is_users(self.hook)
 
     @cached_property
     def is_strategy(self) -> bool:

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 
-from fedsim.core import ClientHookInputs, ClientHooks, Reply, TrainedClients
+from fedsim.core import ClientHookInputs, Reply, TrainedClients
 from fedsim.core.client_hooks import Rows
 from fedsim.core.contracts import Ids, Vector
-from fedsim.pipeline.hook_list import BuiltInHook
-from fedsim.pipeline.runner import ClientHookRunner
+from fedsim.pipeline.hook_list import STATISTIC, BuiltInHook
 from fedsim.plugins.errors import PluginError
 
 LOSS = "loss"
@@ -22,20 +21,16 @@ class SendReports(BuiltInHook):
     """Sends each client's mean training loss (`loss`), or its sum of a `step.report`. They count as no traffic."""
 
     names: tuple[str, ...]
-    run: ClientHookRunner | None = None
-
-    def bind(self, run: ClientHookRunner) -> ClientHooks:
-        return replace(self, run=run)
 
     def after_training(self, lane: ClientHookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
-        assert self.run is not None, "the runner binds this hook"
+        statistics = {}
         for name in self.names:
             values = trained.losses if name == LOSS else trained.reports.get(name, np.zeros(len(lane.clients)))
             if np.asarray(values).shape != lane.clients.shape:
                 raise PluginError(f"participation.select: the report {name!r} must be one number, not an array")
             for client, value in zip(lane.clients.tolist(), np.asarray(values).tolist(), strict=True):
-                self.run.statistics[_build_key(name, client)] = float(value)
-        return {}
+                statistics[STATISTIC + _build_key(name, client)] = value
+        return statistics
 
 
 def read_reports(replies: Iterable[Reply], names: Iterable[str], clients: Ids) -> dict[str, Vector]:

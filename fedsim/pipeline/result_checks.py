@@ -11,7 +11,7 @@ import numpy as np
 
 from fedsim.core import Layout, TrainingAdjustments
 from fedsim.core.aggregation_requests import DELTA
-from fedsim.core.client_hooks import Rows, Shape
+from fedsim.core.client_hooks import Rows, Shape, detach
 from fedsim.pipeline.hook_list import DeclaredHook
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 
@@ -121,7 +121,7 @@ def _warn_once(text: str) -> None:
 
 def _to_array(where: str, name: str, value: Any) -> Rows:
     try:
-        rows = np.asarray(value.detach().cpu() if hasattr(value, "detach") else value)
+        rows = np.asarray(detach(value))
     except (TypeError, ValueError, RuntimeError):
         rows = np.array(None)
     if rows.dtype.kind not in "biufc":

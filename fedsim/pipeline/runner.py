@@ -11,24 +11,30 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import ClientHookInputs, LinearSum, Task, TrainedClients, TrainingAdjustments
-from fedsim.core.aggregation_requests import BUFFERS, DELTA, ClientBatchVectors, NodeRequest
-from fedsim.core.client_hooks import NO_ADJUSTMENTS, OWN_MODEL, OWN_MODEL_OFFSET, STEP_METHODS, Rows, Shape
+from fedsim.core import ClientHookInputs, Task, TrainedClients, TrainingAdjustments
+from fedsim.core.aggregation_requests import BUFFERS, DELTA
+from fedsim.core.client_hooks import NO_ADJUSTMENTS, OWN_MODEL, OWN_MODEL_OFFSET, SENT_MODELS, STEP_METHODS, Rows, Shape
 from fedsim.core.contracts import Ids
-from fedsim.core.row_blocks import RowBlocks
-from fedsim.pipeline import result_checks
-from fedsim.pipeline.hook_list import BuiltInHook, DeclaredHook, HookList, list_overridden_methods
+from fedsim.pipeline.checked_hook import CheckedHook
+from fedsim.pipeline.hook_list import (
+    STATISTIC,
+    BuiltInHook,
+    DeclaredHook,
+    HookList,
+    TaskContext,
+    list_overridden_methods,
+)
 from fedsim.pipeline.protocols import LocalProblem, StoredArrays, TrainedLane
-from fedsim.plugins.errors import PluginError, running_user_code
+from fedsim.plugins.errors import PluginError
 
 
-class _StoredView(Mapping[str, Rows]):
-    """The stored arrays that one hook may see. Each is read when it is first needed."""
+class _LazyArrays(Mapping[str, Any]):
+    """The arrays that one hook may see. Each is read when it is needed."""
 
-    def __init__(self, names: Sequence[str], read: Callable[[str], Rows]) -> None:
+    def __init__(self, names: Sequence[str], read: Callable[[str], Any]) -> None:
         self._names, self._read = names, read
 
-    def __getitem__(self, name: str) -> Rows:
+    def __getitem__(self, name: str) -> Any:
         if name not in self._names:
             raise KeyError(name)
         return self._read(name)
@@ -52,6 +58,10 @@ class _Lane:
     shifts: dict[int, Rows | None] = field(default_factory=dict)
     stored: dict[str, Rows] = field(default_factory=dict)
     mask: npt.NDArray[np.bool_] | None = None
+    models: Rows | None = None
+    """The models that the clients received instead of the global one."""
+    model_vectors: list[str] = field(default_factory=list)
+    """The names of the further vectors (C, d) that the strategy produces or receives."""
     lr_factor: float = 1.0
     origin: Rows | None = None
     zeroed: npt.NDArray[np.bool_] | None = None
@@ -86,28 +96,25 @@ class ClientHookRunner:
         self.stores_update = task.store_updates
         self.statistics: dict[str, float] = {}
         """The statistics that replace those of training, because they describe what was sent."""
-        self.sum_filters: list[Callable[[NodeRequest, ClientBatchVectors], ClientBatchVectors]] = []
-        """Functions that change the terms of a sum, but not what is stored."""
-        self.lane: Any = None
-        """The lane in `apply`."""
-        self.model_vectors: list[str] = []
-        """The names of this lane's further vectors (C, d) that the strategy produces or receives."""
         self.start_rounds = start_rounds
         self._draw_rounds = draw_rounds
         self._sent_square = 0.0
         self._started: dict[int, _Lane] = {}
         self._current = _Lane(task.clients)
-        self._entries = [
-            bound for entry in (hooks.entries if entries is None else entries) if (bound := self._bind(entry))
-        ]
+        self._entries = list(self._bind(hooks.entries if entries is None else entries))
+        self._calls = [CheckedHook(entry, hooks, task) if entry.is_custom else entry.hook for entry in self._entries]
+        self.sum_filters = [hook.filter_terms for hook in self._calls if isinstance(hook, BuiltInHook)]
 
-    def _bind(self, entry: DeclaredHook) -> DeclaredHook | None:
-        hook = entry.hook.bind(self) if isinstance(entry.hook, BuiltInHook) else entry.hook
-        if hook is None:
-            return None
-        if hook is entry.hook:
-            return entry
-        return DeclaredHook(hook, list_overridden_methods(type(hook)), {}, {})
+    def _bind(self, entries: Sequence[DeclaredHook]) -> Iterator[DeclaredHook]:
+        for entry in entries:
+            hook = entry.hook.bind(self._context) if isinstance(entry.hook, BuiltInHook) else entry.hook
+            if hook is not None:
+                yield entry if hook is entry.hook else DeclaredHook(hook, list_overridden_methods(type(hook)), {}, {})
+
+    @cached_property
+    def _context(self) -> TaskContext:
+        rates = self.trainer.get_learning_rate
+        return TaskContext(self.task, self.hooks.setup, self.store, rates, self.arrival_round, self.start_rounds)
 
     @cached_property
     def sent_names(self) -> frozenset[str]:
@@ -146,16 +153,14 @@ class ClientHookRunner:
     def _begin_lane(self, clients: Ids) -> tuple[_Lane, TrainingAdjustments]:
         lane, instructions = self._read_inputs(clients), self.task.instructions
         shape, parts, step_hooks = (len(clients), self.hooks.setup.layout.size), NO_ADJUSTMENTS, []
+        if lane.models is not None:
+            parts = TrainingAdjustments(start=lane.models, delta_from_start=True)
         for index, (entry, inputs) in enumerate(zip(self._entries, lane.inputs, strict=True)):
             if not entry.methods.isdisjoint(STEP_METHODS):
                 step_hooks.append((entry.hook, deepcopy(inputs) if entry.is_custom else inputs))
             if "before_training" not in entry.methods:
                 continue
-            part = self._call(entry, "before_training", inputs)
-            if entry.is_custom:
-                result_checks.check_adjustments(entry, part, len(clients), self.hooks.setup.layout)
-                if not self.hooks.zeroes_nonfinite_updates:
-                    result_checks.check_finite_adjustments(entry, part)
+            part = self._calls[index].before_training(inputs)
             lane.shifts[index] = part.shift
             try:
                 parts = parts.merge(part)
@@ -192,14 +197,19 @@ class ClientHookRunner:
 
     def _read_inputs(self, clients: Ids) -> _Lane:
         lane, task, setup = _Lane(clients), self.task, self.hooks.setup
+        if SENT_MODELS in task.instructions.per_client and len(clients):
+            lane.models = self._read_sent_models(clients)
         if not self._entries:
             return lane
-        for entry in (entry for entry in self._entries if "mask_parameters" in entry.methods):
-            if (mask := entry.hook.mask_parameters(setup, task.round, clients.copy())) is not None:
-                result_checks.check_mask(entry, mask, len(clients), setup.layout.size)
+        for entry, hook in zip(self._entries, self._calls, strict=True):
+            mask = hook.mask_parameters(setup, task.round, clients) if "mask_parameters" in entry.methods else None
+            if mask is not None:
                 lane.mask = mask & (np.ones((len(clients), 1), bool) if lane.mask is None else lane.mask)
         positions = task.clients.searchsorted(clients)
         params = task.params if task.params.ndim == 1 else task.params[positions]
+        if lane.models is not None:
+            params = np.broadcast_to(params, (len(clients), params.shape[-1])).copy()
+            params[:, : setup.layout.size] = lane.models
         needs_gradient = self.hooks.needs_full_gradient and any(e.hook.needs_full_gradient for e in self._entries)
         common: dict[str, Any] = {
             "round": task.round,
@@ -212,6 +222,8 @@ class ClientHookRunner:
             "clients": clients,
             "setup": setup,
             "mask": lane.mask,
+            "arrival_round": self.arrival_round,
+            "sent_names": self.sent_names,
             "draw_round": self._draw_rounds[int(clients[0])] if self._draw_rounds and len(clients) else None,
         }
         if any(entry.hook.needs_initial_loss for entry in self._entries):
@@ -225,7 +237,7 @@ class ClientHookRunner:
             seen = self.store.has_stored(first[0], clients) if first else np.zeros(len(clients), bool)
             for name in entry.state_names[1:] if entry.state else ():
                 seen |= self.store.has_stored(name, clients)
-            lane.inputs.append(ClientHookInputs(stored=_StoredView(names, read), has_stored=seen, **common))
+            lane.inputs.append(ClientHookInputs(stored=_LazyArrays(names, read), has_stored=seen, **common))
         return lane
 
     def _compute_losses(self, params: Rows, clients: Ids) -> Rows:
@@ -235,20 +247,18 @@ class ClientHookRunner:
             return self.trainer.compute_losses(params, clients)
         return np.concatenate([self.trainer.compute_losses(params[k], clients[k : k + 1]) for k in range(len(clients))])
 
-    def _call(self, entry: DeclaredHook, method: str, inputs: ClientHookInputs, *arguments: Any) -> Any:
-        function = getattr(entry.hook, method)
-        if not entry.is_custom:
-            return function(inputs, *arguments)
-        key = inputs.draw_round or inputs.round, *inputs.clients[:1].tolist(), HOOK_STREAMS.index(method)
-        with running_user_code(str(getattr(entry.hook, "name", "")), inputs.setup.seed, *key):
-            return function(*deepcopy((inputs, *arguments)))
+    def _read_sent_models(self, clients: Ids) -> Rows:
+        models, size = self.task.instructions.per_client[SENT_MODELS], self.hooks.setup.layout.size
+        if models.shape[1:] != (size,):
+            text = f"each row of `models` must have the {size} shared parameters, got the shape {models.shape[1:]}"
+            raise PluginError(f"strategy: build_instructions: {text}")
+        return self.store.move_array(self._cast(models[self.task.clients.searchsorted(clients)]))
 
     def apply(self, lane: TrainedLane) -> dict[str, Rows]:
         """Run the hooks on a trained lane. Return what the server decodes, and what the clients keep."""
         vectors = {DELTA: lane.deltas} if lane.buffers is None else {DELTA: lane.deltas, BUFFERS: lane.buffers}
         if not self._entries:
             return vectors
-        self.lane, self.model_vectors = lane, []
         self._current = self._resume_lane(lane.clients)
         if self._current.zeroed is not None:
             vectors[DELTA] = np.where(self.store.move_array(self._current.zeroed), np.float32(0.0), lane.deltas)
@@ -260,10 +270,10 @@ class ClientHookRunner:
                 follows_server = entry.is_strategy and self.sent_names.isdisjoint(entry.hook.stored_vectors)
                 delta = received if follows_server and "before_upload" not in entry.methods else trained
                 result = self._describe_training(lane, index, delta, received, vectors)
-                vectors |= self._accept(entry, "after_training", self._call(entry, "after_training", inputs, result))
+                vectors |= self._accept(entry, self._take_statistics(self._calls[index].after_training(inputs, result)))
             if "before_upload" in entry.methods:
                 before = vectors[DELTA]
-                vectors |= self._call_before_upload(entry, inputs, vectors)
+                vectors |= self._call_before_upload(lane, index, vectors)
                 received = received if vectors[DELTA] is before else vectors[DELTA]
                 trained = received if entry.hook.replaces_trained_update else trained
             if missing := [name for name in (*entry.hook.stored_vectors, *entry.uploads) if name not in vectors]:
@@ -284,7 +294,9 @@ class ClientHookRunner:
     ) -> TrainedClients:
         entry, task, fisher = self._entries[index], self.task, None
         if entry.hook.needs_fisher or (entry.is_strategy and any(e.hook.needs_fisher for e in self._entries)):
-            fisher = self.trainer.compute_fisher(task.params, received, lane.clients, lane.personal_state)
+            models = self._current.models
+            moved = received if models is None else received + (models - task.params[: models.shape[1]])
+            fisher = self.trainer.compute_fisher(task.params, moved, lane.clients, lane.personal_state)
         origin = self._current.inputs[index].params if self._current.origin is None else self._current.origin
         if self._current.zeroed is not None:
             origin = self.store.move_array(self._cast(origin))
@@ -302,14 +314,16 @@ class ClientHookRunner:
             origin,
         )
 
-    def _call_before_upload(
-        self, entry: DeclaredHook, inputs: ClientHookInputs, vectors: Mapping[str, Rows]
-    ) -> Mapping[str, Rows]:
-        if isinstance(entry.hook, BuiltInHook):
-            return entry.hook.before_upload(inputs, vectors)
+    def _call_before_upload(self, lane: TrainedLane, index: int, vectors: Mapping[str, Rows]) -> Mapping[str, Rows]:
+        entry, hook = self._entries[index], self._calls[index]
+        copies = _LazyArrays(self._current.model_vectors, self._get_server_copy)
+        sends_scalars = getattr(lane, "scalars", None) is not None
+        inputs = replace(self._current.inputs[index], server_copies=copies, sends_scalars=sends_scalars)
+        if isinstance(hook, BuiltInHook):
+            return self._take_statistics(hook.before_upload(inputs, vectors))
         visible = {DELTA, *self.hooks.uploads, *self.sent_names} - {BUFFERS}
         outgoing = {name: rows for name, rows in vectors.items() if name in visible}
-        returned = self._accept(entry, "before_upload", self._call(entry, "before_upload", inputs, outgoing), outgoing)
+        returned = self._accept(entry, hook.before_upload(inputs, outgoing), is_upload=True)
         if entry is next(e for e in reversed(self._entries) if _changes_upload(e)):
             delta = returned[DELTA]
             square = float(np.asarray(np.einsum("ij,ij->i", delta, delta, dtype=np.float64)).sum())
@@ -317,50 +331,37 @@ class ClientHookRunner:
             self.statistics["delta_square"] = self._sent_square
         return returned
 
-    def _accept(
-        self, entry: DeclaredHook, method: str, returned: Mapping[str, Rows], given: Mapping[str, Rows] | None = None
-    ) -> dict[str, Rows]:
-        """Check a hook's arrays, and convert them to the type and the device in which they are stored or sent."""
-        if entry.is_custom:
-            returned = self._check(entry, method, returned, given or {})
+    def _take_statistics(self, returned: Mapping[str, Rows]) -> dict[str, Rows]:
+        arrays = {}
+        for name, value in returned.items():
+            if name.startswith(STATISTIC):
+                self.statistics[name.removeprefix(STATISTIC)] = float(value)
+            else:
+                arrays[name] = value
+        return arrays
+
+    def _accept(self, entry: DeclaredHook, returned: Mapping[str, Rows], *, is_upload: bool = False) -> dict[str, Rows]:
+        """Convert a hook's arrays to the type and the device in which they are stored or sent."""
         arrays, mask = {}, self._current.mask
         for name, rows in returned.items():
             if name in self.hooks.state and name not in self.hooks.uploads:
                 arrays[name] = rows.astype(self.hooks.state[name].dtype, copy=False)
                 continue
             rows = self.store.move_array(self._cast(rows))
-            is_sent = name in self.sent_names or (name == DELTA and given is not None)
+            is_sent = name in self.sent_names or (name == DELTA and is_upload)
             if name not in self.hooks.uploads and (is_sent or entry.is_strategy):
-                if name not in self.model_vectors and (name != DELTA or given is None):
-                    self.model_vectors.append(name)
+                if name not in self._current.model_vectors and (name != DELTA or not is_upload):
+                    self._current.model_vectors.append(name)
                 if is_sent and mask is not None and rows.shape == mask.shape:
-                    known = self.get_server_copy(name)
+                    known = self._get_server_copy(name)
                     rows = np.where(self.store.move_array(mask), rows, np.float32(0.0) if known is None else known)
             arrays[name] = rows
         return arrays
 
-    def _check(self, entry: DeclaredHook, method: str, returned: Any, given: Mapping[str, Rows]) -> dict[str, Rows]:
-        count, size = len(self._current.clients), self.hooks.setup.layout.size
-        declared = {name: initial.shape for name, initial in entry.state.items()} | dict(entry.uploads)
-        declared |= dict.fromkeys(entry.hook.stored_vectors, (size,))
-        # State can depend on the data without noise, so it must not make a private client fail.
-        unchecked = set(entry.state_names if self.hooks.zeroes_nonfinite_updates else ())
-        if method == "after_training" and entry.is_strategy and isinstance(returned, Mapping):
-            summed = {request.of for request in self.task.sums.values() if isinstance(request, LinearSum)}
-            others = {name: rows for name, rows in returned.items() if name not in declared}
-            others = result_checks.check_undeclared_vectors(entry, others, self.sent_names, summed, (count, size))
-            known = {name: rows for name, rows in returned.items() if name in declared}
-            checked = others | result_checks.check_arrays(entry, method, known, declared, count, unchecked=unchecked)
-            return {name: checked[name] for name in returned}
-        shapes = dict.fromkeys(self.sent_names - {DELTA, BUFFERS, *self.hooks.uploads}, (size,))
-        allowed = shapes | {name: rows.shape[1:] for name, rows in given.items()} | declared
-        if any(isinstance(request, RowBlocks) for request in self.task.sums.values()):
-            unchecked.add(DELTA)
-        return result_checks.check_arrays(entry, method, returned, allowed, count, unchecked=unchecked)
-
     def close(self) -> None:
-        """Release the lanes' arrays now. Bound hooks refer back to this object, so it can outlive its task."""
-        self._entries, self._started, self._current, self.lane = [], {}, _Lane(self.task.clients), None
+        """Release the lanes' arrays, because this object can outlive its task."""
+        self._entries, self._calls = [], []
+        self._started, self._current = {}, _Lane(self.task.clients)
 
     def read_stored(self, name: str, clients: Ids) -> tuple[Ids, Rows]:
         """Return the positions of the lane's clients that have a stored vector, and these vectors as flat rows."""
@@ -369,17 +370,12 @@ class ClientHookRunner:
         rows = _make_reader(self.store, self.hooks, clients, self._current.stored)(name)
         return np.arange(len(clients)), rows if rows.ndim == 2 else rows.reshape(len(clients), -1)
 
-    def get_server_copy(self, name: str) -> Rows | None:
+    def _get_server_copy(self, name: str) -> Rows | None:
         """Return the server's copy (C, d) of one of the lane's `stored_vectors`, or None for any other name."""
-        for entry, inputs in zip(self._entries, self._current.inputs, strict=True):
+        for entry, hook, inputs in zip(self._entries, self._calls, self._current.inputs, strict=True):
             if name in entry.hook.stored_vectors:
-                known: Rows = self._call(entry, "get_reference_vectors", inputs)[name]
-                return self._cast(known)
+                return self._cast(hook.get_reference_vectors(inputs)[name])
         return None
-
-
-HOOK_STREAMS = ("before_training", "after_training", "before_upload", "get_reference_vectors")
-"""The methods in which a custom hook may draw from the global generators. Each has its own seed."""
 
 
 def _acts_on_training(entry: DeclaredHook) -> bool:

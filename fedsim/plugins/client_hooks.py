@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import inspect
-import logging
 from dataclasses import is_dataclass
-from difflib import get_close_matches
 
+from fedsim.compat.added_members import HiddenHelper
+from fedsim.compat.signatures import find_own_callers
 from fedsim.core.client_hooks import HOOK_METHODS, STEP_METHODS, ClientHooks
 from fedsim.core.contracts import Correction, Rule
 from fedsim.plugins.extension_point import (
@@ -16,8 +16,6 @@ from fedsim.plugins.extension_point import (
     check_plugin_subclass,
 )
 from fedsim.plugins.reference import PluginRef
-
-log = logging.getLogger("fedsim")
 
 WRAPPED_METHODS = (
     *(name for name in HOOK_METHODS if name not in STEP_METHODS),
@@ -40,34 +38,30 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     defined = [
         name for name in (*WRAPPED_METHODS, *STEP_METHODS) if getattr(cls, name) is not getattr(ClientHooks, name)
     ]
-    if set(defined).isdisjoint(HOOK_METHODS):
+    if set(defined).isdisjoint(HOOK_METHODS) and not hasattr(cls, "create_client_hooks"):
         raise build_invalid_plugin_error(extension_point, plugin_ref, f"defines none of {', '.join(HOOK_METHODS)}")
     wrapped = [name for name in defined if name in WRAPPED_METHODS]
     return build_plugin_config(extension_point, plugin_ref, "name", cls, wrapped_methods=wrapped)
 
 
 def check_hook_class(extension_point: ExtensionPoint, plugin_ref: PluginRef, cls: type[ClientHooks]) -> None:
-    """Check the client side of a hook, rule or correction, and warn about a method whose name looks misspelled."""
+    """Check the client side of a hook, rule or correction."""
     names: object = cls.stored_vectors
     if isinstance(names, str) and len(names) > 1:
         text = f"sets stored_vectors to a string; write the tuple ({cls.stored_vectors!r},)"
         raise build_invalid_plugin_error(extension_point, plugin_ref, text)
-    unused = []
     for name in (*WRAPPED_METHODS, *STEP_METHODS):
         method, default = inspect.getattr_static(cls, name), getattr(ClientHooks, name)
-        if method is default:
-            unused.append(name)
-        elif inspect.isfunction(method):
+        # A plain hook has had these methods from the start, so it cannot have older helpers of their names.
+        if isinstance(method, HiddenHelper) and not issubclass(cls, Rule | Correction):
+            method = None if find_own_callers(cls, name) else method.helper
+        if method is not default and inspect.isfunction(method):
             arguments = list(inspect.signature(default).parameters)
             try:
                 inspect.signature(method).bind(*arguments)
             except TypeError:
                 text = f"defines {name}{inspect.signature(method)}, but fedsim calls it with ({', '.join(arguments)})"
                 raise build_invalid_plugin_error(extension_point, plugin_ref, text) from None
-    for name, member in vars(cls).items():
-        is_new = inspect.isfunction(member) and not any(hasattr(base, name) for base in cls.__bases__)
-        if is_new and not name.startswith("_") and (close := get_close_matches(name, unused, 1, cutoff=0.84)):
-            log.warning("%s: fedsim never calls the method %s; did you mean %s?", plugin_ref.location, name, close[0])
 
 
 EXTENSION_POINT = ExtensionPoint(

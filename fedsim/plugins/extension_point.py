@@ -13,6 +13,7 @@ Validation, hashing, `--set`, sweeps, the schema, and sending the code to other 
 from __future__ import annotations
 
 import inspect
+import logging
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
@@ -23,8 +24,10 @@ from operator import or_
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, ClassVar, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
-from weakref import WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
+from fedsim.compat.added_members import is_hidden_helper
+from fedsim.compat.members import AttributeAlias
 from fedsim.core.config.class_cache import clear_class_caches
 from fedsim.core.config.input_files import InputPath, InputPathMarker, resolve_input_paths
 from fedsim.plugins.entry_points import find_entry_points
@@ -37,6 +40,9 @@ from fedsim.plugins.reference import (
     is_plugin_reference,
     load_plugin_from_reference,
 )
+from fedsim.plugins.unused_methods import explain_unused_methods
+
+log = logging.getLogger("fedsim")
 
 T = TypeVar("T")
 UNREADABLE = (NameError, AttributeError, SyntaxError)
@@ -83,6 +89,11 @@ class PluginConfig:
         # Every class with this mixin is a dataclass, but the type checker cannot know that.
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.init and f.name != self.key}  # type: ignore[arg-type]
         return _unpickle_plugin_config, (self.extension_point, self.plugin_ref, values)
+
+
+def is_users(component: object) -> bool:
+    """Return whether a component is a plugin, or an object of a user's class that a plugin has created."""
+    return isinstance(component, PluginConfig) or not type(component).__module__.startswith("fedsim.")
 
 
 def copy_value_if_passed_to_plugin(component: object, value: T) -> T:
@@ -151,7 +162,10 @@ class ExtensionPoint:
             if isinstance(name, PythonObjectInScenario)
             else load_plugin_from_reference(name, folder, self.group)
         )
-        return self.get_config_class(plugin_ref.with_option_keys(tuple(keys), folder))
+        config_class = self.get_config_class(plugin_ref.with_option_keys(tuple(keys), folder))
+        if isinstance(plugin_ref.target, type):
+            warn_about_unused_methods(plugin_ref.target, config_class)
+        return config_class
 
     def get_config_class(self, plugin_ref: PluginRef) -> type:
         """Return the generated dataclass that holds a plugin's scenario options.
@@ -178,6 +192,15 @@ class ExtensionPoint:
 
 
 _config_classes: WeakValueDictionary[Any, type] = WeakValueDictionary()
+_inspected: WeakSet[type] = WeakSet()
+
+
+def warn_about_unused_methods(cls: type, role: type) -> None:
+    """Warn once about each method of a user's class that fedsim will not call in this role."""
+    if cls not in _inspected:
+        _inspected.add(cls)
+        for text in explain_unused_methods(cls, role):
+            log.warning("%s", text)
 
 
 def accepts_var_kwargs(target: Any) -> bool:
@@ -291,6 +314,12 @@ def build_plugin_config(
     }
     namespace |= {name: wrap_user_method(getattr(base, name), str(plugin_ref.text)) for name in wrapped_methods}
     namespace |= methods or {}
+    namespace = {name: member for name, member in namespace.items() if not is_hidden_helper(base, name)}
+    # An option may take an old name, such as `tokens`. Defining the current name too keeps the two apart.
+    for old in names:
+        if _is_old_name(base, old):
+            current = inspect.getattr_static(base, old).name
+            namespace.setdefault(current, inspect.getattr_static(base, current))
     name = (plugin_ref.name or "Plugin").rpartition(".")[2].strip("<>")
     name = name[:1].upper() + name[1:]  # a class name, even if the plugin is a function or a tuple
     try:
@@ -298,6 +327,9 @@ def build_plugin_config(
             name, config_fields, bases=(PluginConfig, base), frozen=True, kw_only=True, namespace=namespace
         )
         get_type_hints(cls, include_extras=True)
+        for old in names:
+            if _is_old_name(base, old):
+                setattr(cls, old, None)
     except (TypeError, NameError, AttributeError, ValueError) as error:
         raise build_invalid_plugin_error(
             extension_point,
@@ -307,8 +339,17 @@ def build_plugin_config(
     return cls
 
 
+def _is_old_name(base: type, name: str) -> bool:
+    alias = inspect.getattr_static(base, name, None)
+    return isinstance(alias, AttributeAlias) and not isinstance(
+        inspect.getattr_static(base, alias.name, alias), AttributeAlias
+    )
+
+
 def _has_config_attribute(base: type, name: str) -> bool:
     """Return whether the name of a plugin's option clashes with an attribute that its config class inherits."""
+    if _is_old_name(base, name):
+        return False
     # A plugin's options become fields of a subclass of `base` and `PluginConfig`.
     return any(name in vars(cls) or name in inspect.get_annotations(cls) for cls in (*base.__mro__, PluginConfig))
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.client_hooks import ClientInstructions
+from fedsim.core.client_hooks import SENT_MODELS, ClientInstructions, detach
 from fedsim.core.contracts import Cohort
 from fedsim.plugins.errors import PluginError
 from fedsim.plugins.reference import PluginRef
@@ -28,6 +28,8 @@ def add_instruction_checks(build: Callable[..., Any], plugin_ref: PluginRef) -> 
         result = build(self, state, cohort)
         if not isinstance(result, ClientInstructions):
             raise PluginError(f"{where} must return ClientInstructions, got {type(result).__name__}")
+        if SENT_MODELS in result.per_client and result.per_client[SENT_MODELS].shape[:1] != (len(cohort),):
+            raise PluginError(f"{where}: `models` must have one row for each of the {len(cohort)} `cohort.clients`")
         for name, rows in result.per_client.items():
             text = f"{where}: per_client[{name!r}] must have one row for each of `cohort.clients`"
             if not rows.ndim or len(rows) < len(cohort):
@@ -49,7 +51,7 @@ def _warn_once(text: str) -> None:
 
 def _to_array(where: str, name: str, value: Any) -> npt.NDArray[Any]:
     try:
-        array = np.asarray(value.detach().cpu() if hasattr(value, "detach") else value)
+        array = np.asarray(detach(value))
     except (TypeError, ValueError, RuntimeError):
         array = np.array(None)
     if array.dtype.kind not in "biuf":

@@ -10,6 +10,7 @@ from zlib import crc32
 
 import numpy as np
 
+from fedsim.core.client_hooks import detach
 from fedsim.core.contracts import Cohort, EnvironmentInfo, Population, StepResult
 from fedsim.plugins.errors import PluginError, running_user_code
 
@@ -63,9 +64,10 @@ def check_step_result(result: object, where: str) -> tuple[Any, Any]:
         got = f"{len(result)} values" if isinstance(result, tuple) else type(result).__name__
         raise PluginError(f"{where} must return (state, update) or (state, update, metrics), got {got}")
     metrics = result[2] if len(result) == 3 else getattr(result, "metrics", None)
+    update = np.asarray(detach(result[1])) if hasattr(result[1], "detach") else result[1]
     if metrics is None:
-        return result[0], result[1]
-    return StepResult(result[0], result[1], check_reported_metrics(metrics, where), getattr(result, "weights", None))
+        return result[0], update
+    return StepResult(result[0], update, check_reported_metrics(metrics, where), getattr(result, "weights", None))
 
 
 def check_reported_metrics(metrics: object, where: str) -> dict[str, float]:

@@ -24,7 +24,7 @@ from fedsim.backends import flower_records
 from fedsim.backends.grid import NodeGrid, RoundWork
 from fedsim.core import Cohort, Failure, Reply, Task
 from fedsim.core.aggregation_requests import MODEL_LAG
-from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
+from fedsim.core.client_hooks import NO_INSTRUCTIONS, SENT_MODELS, ClientInstructions
 from fedsim.core.contracts import LinearSum, Parameters, SumRequest, Sums
 from fedsim.core.errors import ScenarioError
 from fedsim.core.messages import AsyncTrainingJobs, ClientTrainingJob
@@ -83,7 +83,9 @@ class BufferedStrategy(RuleStrategy):
         for job in step.buffer:
             arrivals.setdefault(job.client % self.num_nodes, []).append(job)
         tasks = super().build_node_training_tasks(server_round)
-        ahead = self._choose_clients_to_train_in_advance(arrivals)
+        # An early job would start from the global model.
+        sends_models = any(one.order and SENT_MODELS in one.order.per_client for one in self._versions.values())
+        ahead = {} if sends_models else self._choose_clients_to_train_in_advance(arrivals)
         # All tasks share the same mappings, so that a back end sends each version once.
         needed = {job.version for job in step.buffer if job.number not in self._slots}
         needed |= {job.version for jobs in ahead.values() for job in jobs}

@@ -71,10 +71,10 @@ from fedsim.participation.message_account import MessageAccount
 from fedsim.participation.selector import Selection, get_adaptive_selector
 from fedsim.participation.simulator import ParticipationSimulator, count_local_steps
 from fedsim.pipeline.hook_list import HookList
-from fedsim.plugins.extension_point import PluginConfig
+from fedsim.plugins.extension_point import is_users
 from fedsim.privacy.ledger import Ledger
 from fedsim.scenario import Scenario
-from fedsim.scenario.client_hooks import list_client_hooks
+from fedsim.scenario.client_hooks import check_created_hooks, list_all_hooks, list_client_hooks
 from fedsim.scenario.sections import get_requested_device, requires_deterministic_gpu_kernels
 from fedsim.server import privacy
 from fedsim.server.base import ServerStrategy
@@ -139,19 +139,22 @@ class Experiment:
     @cached_property
     def rule(self) -> Rule:
         """The aggregation rule, which turns the clients' updates into an update of the global model."""
-        method = self.scenario.personal
-        if method is not None and method.has_own_rule:
-            return method.create_rule(self.client_setup)
-        rule: Rule = self.scenario.strategy.rule
+        rule: Rule = self.own_rule or self.scenario.strategy.rule
         return rule
+
+    @cached_property
+    def own_rule(self) -> Rule | None:
+        """The rule with which a personalization method replaces the strategy, or None."""
+        method = self.scenario.personal
+        return method.create_rule(self.client_setup) if method is not None and method.has_own_rule else None
 
     @cached_property
     def rule_needs_model(self) -> bool:
         """Whether the rule or its correction may read or run the model. A plugin need not declare that."""
-        rule = self.scenario.strategy.rule
+        rule = self.own_rule or self.scenario.strategy.rule
         parts = () if rule is None else (rule, rule.get_correction())
         needs = {need for part in parts for need in collect_needs(part)}
-        has_plugin = any(isinstance(part, PluginConfig) for part in parts)
+        has_plugin = any(part is not None and is_users(part) for part in parts)
         return has_plugin or bool(needs & {"server_context", "server_examples"})
 
     def prepare_trial_round(self) -> tuple[Parameters, Population, Cohort]:
@@ -263,12 +266,19 @@ class Experiment:
         """
         scenario = self.scenario
         uses_ef21 = scenario.uplink is not None and scenario.uplink.feedback == "ef21"
-        return scenario.strategy.stores_updates or scenario.probe is not None or uses_ef21
+        return (self.own_rule or scenario.strategy).stores_updates or scenario.probe is not None or uses_ef21
 
     @cached_property
     def client_hooks(self) -> tuple[ClientHooks, ...]:
         """The hooks of the scenario's methods, with those of the strategy last."""
-        return list_client_hooks(self.scenario)
+        hooks = list_all_hooks(self.scenario, self.own_rule)
+        # The hook list checks the others.
+        for hook in hooks:
+            if hook.has_no_hooks and is_users(hook) and overrides(hook, "check_setup"):
+                hook.check_setup(self.client_setup)
+        active = tuple(hook for hook in hooks if not hook.has_no_hooks)
+        check_created_hooks(self.scenario, active)
+        return active
 
     @cached_property
     def client_setup(self) -> ClientSetup:
@@ -397,7 +407,7 @@ class Experiment:
     def _client_work(self) -> LocalTrainingConfig:
         attack = self.scenario.attack
         poisons = attack is not None and attack.defines("poison_batch")
-        has_step_hooks = poisons or any(overrides(hook, *STEP_METHODS) for hook in self.client_hooks)
+        has_step_hooks = poisons or any(overrides(hook, *STEP_METHODS) for hook in list_client_hooks(self.scenario))
         privacy = self.scenario.effective_privacy
         has_epsilon = privacy is not None and privacy.delta is not None
         return replace(self.scenario.client, caches_features=not has_step_hooks, tolerates_nonfinite=has_epsilon)

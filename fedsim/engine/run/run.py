@@ -17,6 +17,7 @@ from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.checkpoint.location import check_checkpoint_path
 from fedsim.engine.checkpoint.storage import find_newest_checkpoint, list_checkpoints
 from fedsim.engine.experiment import build_experiment
+from fedsim.engine.experiment.warnings import log_warnings
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.loop import noop_round_phase_callback
 from fedsim.engine.run.checksums import has_rounds_csv_changed
@@ -248,6 +249,7 @@ def open_new_run(
     """Create and lock the folder of a new run, and yield the `RunSession` with which the caller trains it."""
     require_cuda_if_requested(scenario.engine)
     experiment = build_experiment(scenario, data, inputs)
+    log_warnings(experiment)
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.
     default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
     with _holding_run_folder_lock(

@@ -12,6 +12,7 @@ from fedsim.core.personalization import PersonalMethod
 from fedsim.core.privacy_kinds import read_privacy_kinds
 from fedsim.models.lora import find_lora
 from fedsim.participation.distributions import LabelDirichlet
+from fedsim.plugins.hook_collection import collect_hooks
 from fedsim.privacy.config import Privacy
 from fedsim.privacy.pld import explain_missing_library
 from fedsim.scenario.checks.features import Key
@@ -98,7 +99,7 @@ def find_invalid_parts(sections: Mapping[str, Any], kind: str) -> ProblemIterato
     """Yield (key path, reason) for each part of a scenario under which a kind's epsilon could be false."""
     rejected: set[Key] = set()
     for path, name, method in _list_methods(sections):
-        if (reason := _explain_invalid_method(method, kind)) and path not in rejected:
+        if (reason := explain_invalid_method(method, kind)) and path not in rejected:
             rejected.add(path)
             yield path, f"{name} {reason}"
     client, uplink, server = (sections.get(name) for name in ("client", "uplink", "server"))
@@ -124,7 +125,8 @@ def find_invalid_parts(sections: Mapping[str, Any], kind: str) -> ProblemIterato
         yield ("strategy", "name"), "central noise is scaled to the built-in FedAvg's sum, and fits no other rule"
 
 
-def _explain_invalid_method(method: Any, kind: str) -> str | None:
+def explain_invalid_method(method: Any, kind: str) -> str | None:
+    """Return why a method would make the epsilon of this kind of privacy invalid, or None."""
     kinds = read_privacy_kinds(method)
     if kind not in kinds:
         declared = f"only {' and '.join(kinds)}" if kinds else "none"
@@ -156,7 +158,7 @@ def _list_methods(sections: Mapping[str, Any]) -> Iterator[tuple[Key, str, Any]]
             if is_method or is_new_section or path[-1] == "select" or getattr(part, "sends_scalars", False):
                 yield *_locate(path, part), part
         walked = {id(part) for _, part in parts}
-        implied = [*getattr(config, "create_client_hooks", tuple)(), getattr(config, "get_correction", lambda: None)()]
+        implied = collect_hooks(config)
         # The hooks of `participation` are those of its selector.
         selector = getattr(config, "select", None) if section == "participation" else None
         owner = _locate((section,), config) if selector is None else _locate((section, "select"), selector)

@@ -1,0 +1,69 @@
+"""The warnings that need the loaded data, the model, or the objects that a plugin creates."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+
+import numpy as np
+
+from fedsim.attacks.backdoor import Backdoor
+from fedsim.core import ClientHooks
+from fedsim.data.partitions.similarity import Similarity
+from fedsim.engine.experiment.components import Experiment
+from fedsim.plugins.extension_point import PluginConfig, is_users, warn_about_unused_methods
+from fedsim.plugins.hook_collection import BorrowedHooks
+from fedsim.scenario.checks.idle_settings import find_empty_shares, walk_scenario
+from fedsim.scenario.client_hooks import list_all_hooks
+from fedsim.strategies.objectives.fedrs import FedRS
+
+log = logging.getLogger("fedsim")
+
+
+def log_warnings(experiment: Experiment) -> None:
+    """Log what `find_warnings` cannot know from the scenario alone."""
+    rule = experiment.own_rule or experiment.scenario.strategy.rule
+    server_side = () if rule is None else (rule, rule.get_correction())
+    for hook in list_all_hooks(experiment.scenario, experiment.own_rule):
+        created = hook.owner if isinstance(hook, BorrowedHooks) else hook
+        if is_users(created) and not isinstance(created, PluginConfig):
+            cls = type(created)
+            has_own_role = any(isinstance(part, cls) for part in (*server_side, experiment.scenario.personal))
+            warn_about_unused_methods(cls, cls if has_own_role else ClientHooks)
+    for key, text in (*_find_empty_shares(experiment), *_find_misread_inputs(experiment, server_side)):
+        log.warning("%s: warning: %s", key, text)
+
+
+def _find_empty_shares(experiment: Experiment) -> Iterator[tuple[str, str]]:
+    scenario, population = experiment.scenario, experiment.population
+    if scenario.num_clients is None:
+        yield from ((".".join(path), text) for path, text in find_empty_shares(scenario, population.num_clients))
+    for path, config in walk_scenario(scenario):
+        if isinstance(config, Backdoor) and population.attackers is not None:
+            key, count = "poison", population.num_examples[population.attackers.mask].max(initial=0)
+        elif isinstance(config, Similarity):
+            key, count = "share", population.num_examples.sum()
+        else:
+            continue
+        if 0 < (share := getattr(config, key)) * count <= 0.5:
+            yield ".".join((*path, key)), f"has no effect, because {share:g} of {count:,} examples rounds to none"
+
+
+def _find_misread_inputs(experiment: Experiment, server_side: tuple[object, ...]) -> Iterator[tuple[str, str]]:
+    custom = [type(part).__name__ for part in server_side if part is not None and is_users(part)]
+    if custom and experiment.population.held_out is not None:
+        cause = f"renumbers the clients that train from 0, so the `cohort.clients` of {custom[0]} are not their IDs"
+        yield "evaluate.held_out", f"{cause}; the IDs are `cohort.server.client_ids[cohort.clients]`"
+    if any(isinstance(hook, FedRS) for hook in experiment.client_hooks) and _returns_log_probabilities(experiment):
+        key = "client.objective" if isinstance(experiment.scenario.client.objective, FedRS) else "strategy.name"
+        cause = "fedrs scales logits, but the model ends in log_softmax, so it raises the missing classes"
+        yield key, f"{cause}; remove the log_softmax, which the loss applies itself"
+
+
+def _returns_log_probabilities(experiment: Experiment) -> bool:
+    if not experiment.scenario.model.is_custom_module:
+        return False
+    data = experiment.data
+    x = data.rows(np.array([data.num_examples.argmax()]), np.zeros((1, 2), np.int64)).x[0]
+    output = experiment.create_server_context(0, experiment.trainer.create_initial_model()).predict(x)
+    return bool(output.logsumexp(-1).abs().max() < 1e-4)
