@@ -70,6 +70,7 @@ def explain_unused_methods(cls: type, role: type) -> Iterator[str]:
     """Yield a warning for each such method of a class that fedsim uses as a `role`."""
     hooks = list_hook_methods(cls) if can_have_hooks(role) else frozenset()
     for name, member in list_users_members(cls).items():
+        reason: str | None
         if isinstance(member, HiddenHelper):
             reason = _explain_helper(member)
         elif name in hooks:

@@ -175,7 +175,9 @@ class RobustRule(Rule[RobustState]):
         if update is not None and self.keeps_previous:
             state = replace(state, previous=update)
         if weights is not None and state.is_seen is not None:
-            weights = np.bincount(np.flatnonzero(state.is_seen), weights, len(state.is_seen))
+            of_all = np.zeros(len(state.is_seen))
+            of_all[state.is_seen] = weights
+            weights = of_all
         split = None if weights is None else self._split_weights(weights, cohort)
         return StepResult(state, update, {SKIPPED: float(update is None)}, split)
 

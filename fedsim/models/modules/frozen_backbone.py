@@ -171,7 +171,7 @@ def _extract_graph(root: nn.Module, source: fx.Node, nodes: Iterable[fx.Node], r
     graph.output(copies[result])
     part = fx.GraphModule(root, graph)
     # Each graph has its own class, whose `__call__` prints the traceback of an error even if a trial catches it.
-    type(part).__call__ = nn.Module.__call__
+    type(part).__call__ = nn.Module.__call__  # type: ignore[method-assign]
     return part
 
 
