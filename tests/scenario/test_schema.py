@@ -38,6 +38,7 @@ def test_shipped_scenarios_reference_and_satisfy_schema(path: Path) -> None:
 @pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.stem)
 def test_shipped_scenarios_load_without_data_files(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedsim.scenario.checks.consistency.list_checks", lambda: CHECKS_WITHOUT_FILES)
+    monkeypatch.setattr("fedsim.participation.processes.schedule.Schedule._read_schedule_file", lambda *_: (None, None))
     assert load(path).rounds >= 1
 
 

@@ -2,6 +2,9 @@
 
 import json
 import shutil
+import subprocess
+import sys
+import time
 from pathlib import Path
 
 import numpy as np
@@ -179,6 +182,23 @@ def test_mistakes_are_rejected_before_the_study_starts(shipped, capsys, options,
     assert main(["reproduce", "tiny.yaml", *options.split()]) == 2
     assert named in capsys.readouterr().err
     assert not Path("runs").exists()
+
+
+@pytest.mark.full
+def test_killed_card_continues_from_its_checkpoint(shipped):
+    changes = ["rounds=600", "checkpoint={every: 50}", "card.tune=null", "probe=null", "evaluate.every=100"]
+    part = [*ONE_CELL, "seed=1"]
+    options = [*(f"--set={change}" for change in changes), *(f"--only={name}" for name in part), "--parallel=1"]
+    with subprocess.Popen([sys.executable, "-m", "fedsim", "reproduce", "tiny.yaml", *options]) as process:
+        while process.poll() is None and not [*Path("runs").glob("cards/tiny/*/checkpoints/*100/manifest.json")]:
+            time.sleep(0.005)
+        process.kill()
+    assert not Path("runs/cards/tiny/runs.jsonl").exists()
+    killed = json.loads(next(Path("runs").rglob(".run.json")).read_text())["run"]
+    (resumed,) = run(*changes, only=part)[0].records
+    (straight,) = run(*changes, only=part, out="other", overwrite=True)[0].records
+    assert resumed.summary["run"] == killed
+    assert (resumed.curves, resumed.totals) == (straight.curves, straight.totals)
 
 
 def test_progress_counts_only_the_rounds_of_this_call(tmp_path):

@@ -95,7 +95,7 @@ class PaperReproductionResult:
     def published_values(self) -> list[dict[str, Any]]:
         """Each published value with the measured `values`, their `mean` and `text`, and the `verdict`."""
         return [
-            vars(number) | {"setting": setting} | _measure_published_value(number, comparison)
+            vars(number) | {"setting": setting} | _measure_published_value(number, comparison, quick=self.quick)
             for number in self.card.published
             for setting, comparison in self.comparisons.items()
             if number.setting in (None, setting)
@@ -281,7 +281,7 @@ def _check_claim(claim: Claim, comparison: Comparison) -> PaperClaimResult:
     return check_paper_claim(claim, read_values(comparison, claim.metric, claim.of, claim.at), other_values)
 
 
-def _measure_published_value(number: PublishedResult, comparison: Comparison) -> dict[str, Any]:
+def _measure_published_value(number: PublishedResult, comparison: Comparison, *, quick: bool) -> dict[str, Any]:
     values = read_values(comparison, number.metric, number.of, number.at)
     interval = compute_t_confidence_interval(values)
     text = format_mean_with_interval(interval)
@@ -290,7 +290,7 @@ def _measure_published_value(number: PublishedResult, comparison: Comparison) ->
     seeds = sum(run.label == number.of and run.outcome.status != NOT_RUN for run in comparison.entries)
     if seeds < len(values):
         verdict = "incomplete" if seeds else NOT_RUN
-    elif number.tolerance is None or seeds < 2:
+    elif quick or number.tolerance is None or seeds < 2:
         verdict = ""
     else:
         excess = interval.mean - number.value

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fedsim.cli.options import DeviceOption, OverwriteStudyOption, ParallelOption, SetOption, collect_scenario_overrides
-from fedsim.cli.study.progress import exit_on_interrupt_signal, print_scenario_warnings
+from fedsim.cli.study.progress import exit_on_interrupt_signal, print_dashboard_command, print_scenario_warnings
 
 if TYPE_CHECKING:
     from fedsim.analysis.cards.result import PaperReproductionResult
@@ -111,6 +111,8 @@ def reproduce(
     typer.echo(f"\n{result.folder}/: {', '.join((JSON_FILE, HTML_FILE, TEX_FILE, PNG_FILE, SVG_FILE))}")
     for setting, comparison in result.comparisons.items():
         print_failed_or_empty_runs(comparison, setting and f", {setting}")
+    if not quiet and any(result.folder.glob("*/summary.json")):
+        print_dashboard_command(result.folder)
 
 
 def _print_run_with_folder(run: ComparedRun) -> None:
