@@ -127,7 +127,7 @@ def check_custom_model(
             )
         _reject_changing_model_attributes(model_name, module, x, y, loss)
         buffers.load(before)
-        is_stateful = not (edited or unbatchable)
+        is_stateful = not (edited or unbatchable or loss.couples_examples)
         if changed_buffers:
             norm_layers = tuple(find_norm_layers_with_running_stats(module))
             norm_layers = () if not norm_layers or _can_train_on_one_example(module, x) else norm_layers
@@ -141,6 +141,8 @@ def check_custom_model(
             return CustomModelCheckResult("sequential", f"its forward pass modifies {edited[0]}")
         if unbatchable:
             return CustomModelCheckResult("sequential", unbatchable)
+        if loss.couples_examples:
+            return CustomModelCheckResult("sequential", "its loss couples the examples of a batch")
         add_noise_to_weights(list_trainable_parameters(module))
         if loss.has_analytic_gradient and is_plain_mlp(module, x):
             return CustomModelCheckResult("stack")
@@ -232,11 +234,12 @@ def _compute_and_check_model_output(
             f"model: {model_name} cannot take a batch of shape {tuple(x.shape)}: {format_error(error)}"
         ) from error
     shape = f"model: {model_name} returns shape {tuple(output.shape)} for {len(x)} examples"
-    if y.dim() == 1 and y.dtype == torch.int64 and output.shape != (len(x), outputs):
+    fits = output.shape == (len(x), outputs) or (outputs == 1 and output.numel() == len(x))
+    if y.dim() == 1 and y.dtype == torch.int64 and not fits:
         advice = (
             "; for regression on integer targets, give your loss the attribute answers = 'numbers'"
             if loss.model_output_kind == "any"
-            else ""
+            else "; change the model or task.loss"
         )
         raise ScenarioError(f"{shape}; it must be (examples, classes) = {(len(x), outputs)}{advice}")
     try:

@@ -43,7 +43,6 @@ from fedsim.core import (
     Population,
     Rule,
     ServerContext,
-    TargetSpec,
     Task,
 )
 from fedsim.core.aggregation_requests import DELTA
@@ -59,6 +58,7 @@ from fedsim.engine.experiment import uplink_compression as compression
 from fedsim.engine.experiment.async_arrival_schedule import build_arrival_schedule
 from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_client_evaluation
 from fedsim.engine.experiment.message_sizes import build_message_account
+from fedsim.engine.experiment.task_choice import TaskChoice
 from fedsim.metrics import Fact
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.factors import AdapterLayout
@@ -256,7 +256,12 @@ class Experiment:
         """
         if isinstance(self.data, QuadraticData):
             return None
-        return (self.scenario.task or LearningTask()).fill_defaults(TargetSpec.from_data(self.data))
+        return self.task_choice.task
+
+    @cached_property
+    def task_choice(self) -> TaskChoice:
+        """How the task follows from the scenario, the targets and the model."""
+        return TaskChoice(self.scenario, self.data)
 
     @property
     def stores_updates(self) -> bool:
@@ -441,7 +446,8 @@ class Experiment:
         )
         if self.task is not None:
             # This explains a faulty model or loss better than building the trainer would.
-            evaluator.check_model_and_loss()
+            with self.task_choice.explaining_guess():
+                evaluator.check_model_and_loss()
             evaluator.use_training_kernel_speedups(self.trainer.kernel_choice.kernel)
         return evaluator
 

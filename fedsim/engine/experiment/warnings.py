@@ -50,6 +50,8 @@ def _find_empty_shares(experiment: Experiment) -> Iterator[tuple[str, str]]:
 
 
 def _find_misread_inputs(experiment: Experiment, server_side: tuple[object, ...]) -> Iterator[tuple[str, str]]:
+    if experiment.task is not None:
+        yield from experiment.task_choice.find_warnings()
     custom = [type(part).__name__ for part in server_side if part is not None and is_users(part)]
     if custom and experiment.population.held_out is not None:
         cause = f"renumbers the clients that train from 0, so the `cohort.clients` of {custom[0]} are not their IDs"

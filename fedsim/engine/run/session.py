@@ -76,6 +76,7 @@ from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.registry import find_metric, list_custom_directions
 from fedsim.metrics.rounds_csv import RoundsCsvWriter
 from fedsim.metrics.sinks.base import Sink
+from fedsim.metrics.sinks.console import ConsoleSink
 from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.scenario import dump, scenario_hash
@@ -175,6 +176,9 @@ class RunSession:
         database_sink = (DatabaseSink if destination is None else LocalBufferFileSink)(
             self.store, folder.path / SPOOL_FILE
         )
+        for sink in sinks:
+            if isinstance(sink, ConsoleSink) and experiment.task is not None:
+                sink.add_note(experiment.task_choice.describe(), style="")
         self.recorder = RunEventRecorder([database_sink, *sinks, *self.scenario.metrics.open(folder.path)])
         self.loop: AnyRoundLoop | None = None
         self.results: tuple[dict[str, npt.NDArray[Any]], Parameters] | None = None
