@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from fedsim.clients.gpu import warn_if_bfloat16_is_emulated
 from fedsim.clients.kernels.lanes.dense_layers import DenseStepper
-from fedsim.clients.kernels.lanes.dense_tracing import trace_dense_network
+from fedsim.clients.kernels.lanes.dense_tracing import is_plain_mlp, trace_dense_network
 from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
 from fedsim.clients.reproducible_numerics import without_tf32
 from fedsim.core import ScenarioError
@@ -28,7 +28,6 @@ from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers, find_norm_layers_with_running_stats
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.input_output_hooks import has_dynamic_padding
-from fedsim.models.modules.mlp_detection import is_plain_mlp
 from fedsim.models.modules.model_output_check import (
     check_model_output,
     format_model_name,
@@ -170,6 +169,8 @@ def _explain_why_model_cannot_batch(module: nn.Module) -> str | None:
         return f"{' and '.join(name for name, _ in groups[0][:3])} share memory"
     if attribute := _find_attribute_viewing_a_parameter(module):
         return f"the attribute {attribute} shares memory with a parameter"
+    if any(weight._backward_hooks or weight._post_accumulate_grad_hooks for weight in module.parameters()):
+        return "a parameter has a hook"
     if isinstance(module, torch.jit.ScriptModule):
         return "torch.func does not support TorchScript modules"
     if has_dynamic_padding(module):

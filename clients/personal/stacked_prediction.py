@@ -9,19 +9,13 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.clients.kernels.data_loading import as_readonly_tensor
+from fedsim.clients.kernels.lanes.dense_tracing import is_plain_mlp
 from fedsim.core.contracts import Ids
-from fedsim.models.modules.building import list_trainable_parameters
-from fedsim.models.modules.mlp_detection import is_plain_mlp
-from fedsim.models.modules.restore_after_forward import add_noise_to_weights
-from fedsim.models.modules.trial_run import trial_run
 
 
 def predicts_as_plain_mlp(module: nn.Module, x: Tensor) -> bool:
     """Return whether a module, in its current mode, ranks the classes as linear layers with ReLU between them do."""
-    with trial_run(module, x.device), torch.enable_grad():
-        # The answer must not depend on the model that was loaded last.
-        add_noise_to_weights([weight.detach().zero_() for weight in list_trainable_parameters(module)])
-        return is_plain_mlp(module, x) or is_plain_mlp(module, x, log_softmax=True)
+    return is_plain_mlp(module, x) or is_plain_mlp(module, x, log_softmax=True)
 
 
 def compute_stacked_logits(stacks: Sequence[Tensor], x: Tensor, rows: Ids, sizes: Ids) -> Tensor:

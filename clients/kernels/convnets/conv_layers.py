@@ -441,10 +441,11 @@ def may_module_crash_in_channels_last(module: nn.Module) -> bool:
     - A convolution with both stride and dilation along one axis ends the process on very narrow images.
     """
     layers = (part for part in module.modules() if isinstance(part, nn.Conv2d | nn.ConvTranspose2d))
-    return any(_may_crash_in_channels_last(part.weight, part.stride, part.dilation) for part in layers)
+    return any(may_crash_in_channels_last(part.weight, part.stride, part.dilation) for part in layers)
 
 
-def _may_crash_in_channels_last(weight: Tensor, stride: int | Sequence[int], dilation: int | Sequence[int]) -> bool:
+def may_crash_in_channels_last(weight: Tensor, stride: int | Sequence[int], dilation: int | Sequence[int]) -> bool:
+    """Apply the test of `may_module_crash_in_channels_last` to one convolution."""
     strides = as_height_width_pair(stride)
     overruns = max(strides) > 1 and set(weight.shape[2:]) == {1} and weight.shape[1] % 16 != 0
     return overruns or any(min(pair) > 1 for pair in zip(strides, as_height_width_pair(dilation), strict=True))
@@ -470,7 +471,7 @@ class ChannelsLastCrashDetector(TorchFunctionMode):
             last = ("dilation",) if func is torch.conv2d else ("output_padding", "groups", "dilation")
             arguments = dict(zip(("input", "weight", "bias", "stride", "padding", *last), args, strict=False))
             arguments |= kwargs or {}
-            self.has_unsafe_call |= _may_crash_in_channels_last(
+            self.has_unsafe_call |= may_crash_in_channels_last(
                 arguments["weight"], arguments.get("stride", 1), arguments.get("dilation", 1)
             )
         return func(*args, **(kwargs or {}))

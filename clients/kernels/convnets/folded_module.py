@@ -10,7 +10,7 @@ from torch import Tensor, fx, nn
 from torch.nn import functional
 from torch.nn.utils.fusion import fuse_conv_bn_weights
 
-from fedsim.clients.kernels.convnets.convnet_tracing import has_pytorch_hooks, trace_without_side_effects
+from fedsim.clients.kernels.tracing.graph import record_graph
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.restore_after_forward import restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
@@ -64,12 +64,12 @@ class FoldedModule(fx.Interpreter):
 
 def fold_module(module: nn.Module, input_shape: tuple[int, ...]) -> Callable[[Tensor], Tensor]:
     """Return a faster forward function for a module in eval mode, or the module itself if there is none."""
-    if has_pytorch_hooks(module) or not any(type(part) is nn.BatchNorm2d for part in module.modules()):
+    if not any(type(part) is nn.BatchNorm2d for part in module.modules()):
         return module
     x = torch.rand((2, *input_shape), generator=torch.Generator().manual_seed(0))
     with torch.no_grad(), random_generators.restoring_generators(), restoring_module_tensors(module):
         try:
-            folded = FoldedModule(module, trace_without_side_effects(module))
+            folded = FoldedModule(module, record_graph(module, fills_defaults=False))
             if not folded.norms:
                 return module
             expected = module(x.clone())

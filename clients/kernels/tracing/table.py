@@ -200,14 +200,12 @@ class Layer:
 class Table:
     """A module's layers in the order in which they run.
 
-    `submodules` gives the input and the output value of each submodule that runs once, by its name. `spellings` holds
-    the spelling of every call, and every `Idiom`.
+    `submodules` gives the input and the output value of each submodule that runs once, by its name.
     """
 
     input_shape: Shape
     layers: tuple[Layer, ...]
     submodules: Mapping[str, Pair] = field(default_factory=dict)
-    spellings: frozenset[object] = frozenset()
 
     def get_shape(self, value: int) -> Shape:
         return self.layers[value - 1].shape if value else self.input_shape

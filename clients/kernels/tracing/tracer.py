@@ -7,7 +7,7 @@ module must give the same output and the same autograd graph on a trial batch.
 from __future__ import annotations
 
 import operator
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from typing import Any
 
 import torch
@@ -26,11 +26,11 @@ from fedsim.system.memory_limit import is_allocation_error
 _TRIAL_EXAMPLES = 3
 
 
-def trace_table(module: nn.Module, input_shape: Shape, *, as_released: bool = False) -> Table:
+def trace_table(module: nn.Module, input_shape: Shape, *, only: Set[object] | None = None) -> Table:
     """Return the layers that a module runs in its current mode. The module and the generators stay unchanged.
 
-    `as_released` serves the PyTorch kernels, which must get the models that they got in release 0.4: `forward` may then
-    set attributes, but not branch on its optional arguments.
+    `only` limits the spellings and idioms for a PyTorch kernel, which must get the models that it got when it was
+    released. As then, `forward` may set attributes, but not branch on its optional arguments.
 
     Raises
     ------
@@ -42,9 +42,9 @@ def trace_table(module: nn.Module, input_shape: Shape, *, as_released: bool = Fa
     device = next((weight.device for weight in module.parameters()), random_generators.CPU)
     try:
         with torch.inference_mode(mode=False), torch.enable_grad(), trial_run(module, device):
-            graph = record_graph(module, fills_defaults=False) if as_released else _record_stateless(module)
+            graph = _record_stateless(module) if only is None else record_graph(module, fills_defaults=False)
             x = torch.randn((_TRIAL_EXAMPLES, *input_shape)).to(device)
-            builder = _TableBuilder(module, graph)
+            builder = _TableBuilder(module, graph, only)
             random_generators.seed_global_generators(TRIAL_SEED, device)
             _compare_with_module(module, x, builder.run(x.clone()))
             return builder.build(tuple(input_shape))
@@ -98,11 +98,11 @@ def _list_leaves(arguments: Any) -> list[Any]:
 class _TableBuilder(fx.Interpreter):
     """Runs a graph on a trial batch, and notes the layers of each operation."""
 
-    def __init__(self, module: nn.Module, graph: fx.Graph) -> None:
+    def __init__(self, module: nn.Module, graph: fx.Graph, only: Set[object] | None) -> None:
         super().__init__(module, garbage_collect_values=False, graph=graph)
         self.extra_traceback = False
         self._layers: list[Layer] = []
-        self._spellings: set[object] = set()
+        self._only = only
         self._borders: dict[str, list[int | None]] = {}
         self._own = {id(tensor) for tensor in (*module.parameters(), *module.buffers())}
         self._values: dict[int, tuple[int, int]] = {}
@@ -117,7 +117,7 @@ class _TableBuilder(fx.Interpreter):
                 case [int(first), int(last)]:
                     submodules[name] = first, last
         submodules[""] = 0, len(self._layers)
-        return Table(input_shape, tuple(self._layers), submodules, frozenset(self._spellings))
+        return Table(input_shape, tuple(self._layers), submodules)
 
     def run_node(self, n: fx.Node) -> Any:
         args, kwargs = fx.node.map_arg((n.args, n.kwargs), lambda node: self._sizes.get(node, self.env[node]))
@@ -126,7 +126,7 @@ class _TableBuilder(fx.Interpreter):
         if n.op in ("placeholder", "get_attr"):
             result = super().run_node(n)
             if n.op == "get_attr":
-                self._spellings.add(Idiom.ATTRIBUTE)
+                self._check_spelling(Idiom.ATTRIBUTE)
             elif not self._values:
                 self._values[id(result)] = 0, result._version
         elif _computes_size(n, args, kwargs):
@@ -139,6 +139,10 @@ class _TableBuilder(fx.Interpreter):
             self._borders[name] = [*self._borders.pop(name, ()), self._find_value(self.env.get(node))]
         return result
 
+    def _check_spelling(self, spelling: object) -> None:
+        if self._only is not None and spelling not in self._only:
+            raise UnsupportedError(f"the kernel does not take {spelling}")
+
     def _find_value(self, tensor: Any) -> int | None:
         """Return None for anything but a value, such as a tensor that was changed through another view."""
         value, version = self._values.get(id(tensor), (None, None))
@@ -146,7 +150,7 @@ class _TableBuilder(fx.Interpreter):
 
     def _read_output(self, output: Any) -> Any:
         if isinstance(output, Mapping):
-            self._spellings.add(Idiom.DICT_OUTPUT)
+            self._check_spelling(Idiom.DICT_OUTPUT)
             output = output.get("logits")
         last = self._find_value(output)
         if last is None:
@@ -160,9 +164,9 @@ class _TableBuilder(fx.Interpreter):
     def _run_size(self, node: fx.Node, args: Any, kwargs: Any) -> Any:
         result = size = super().run_node(node)
         if node.meta.get("is_len"):
-            self._spellings.add(Idiom.LEN)
+            self._check_spelling(Idiom.LEN)
         if node.target not in ("size", getattr, operator.getitem, operator.mul, operator.imul):
-            self._spellings.add(len if node.target is len else Idiom.SIZE_ARITHMETIC)
+            self._check_spelling(len if node.target is len else Idiom.SIZE_ARITHMETIC)
         if id(args[0]) in self._values:
             shape = (BATCH, *args[0].shape[1:])
             if isinstance(result, torch.Size):
@@ -189,9 +193,9 @@ class _TableBuilder(fx.Interpreter):
         operations = READERS[call.spelling](call, x, y) if is_batch else None
         if operations is None:
             raise UnsupportedError(f"{name} is not supported with these options on the shape {tuple(x.shape[1:])}")
-        self._spellings.add(call.spelling)
+        self._check_spelling(call.spelling)
         if call.spelling not in VIEWS and not all(isinstance(self.env[n], Tensor) for n in node.all_input_nodes):
-            self._spellings.add(Idiom.SIZE_AS_OPTION)
+            self._check_spelling(Idiom.SIZE_AS_OPTION)
         for index, operation in enumerate(operations, 1):
             # Only a mean has two operations, the first of which leaves one pixel.
             shape = tuple(y.shape[1:]) if index == len(operations) else (y.shape[1], 1, 1)

@@ -1,0 +1,64 @@
+"""The tables that the PyTorch kernels accept: chains, in which each layer reads only the one before.
+
+A stored run must get the kernel that it began with. So each kernel keeps the spellings that it knew when it was
+released, however many the tracer learns. Never add to these sets.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Set
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from fedsim.clients.kernels.tracing.table import Idiom, Shape, Table, UnsupportedError
+from fedsim.clients.kernels.tracing.tracer import trace_table
+from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.models.modules.pooling import store_channels_last
+
+_COMMON: set[object] = {
+    *(nn.Linear, nn.Identity, nn.ReLU, functional.relu, torch.relu, "relu"),
+    *(nn.Flatten, torch.flatten, torch.reshape, "flatten", "view", "reshape"),
+    *(nn.LogSoftmax, functional.log_softmax, torch.log_softmax, "log_softmax"),
+}
+_ACTIVATIONS = (
+    *(nn.Tanh, torch.tanh, "tanh", nn.Sigmoid, torch.sigmoid, "sigmoid"),
+    *(nn.SiLU, functional.silu, nn.GELU, functional.gelu, nn.LeakyReLU, functional.leaky_relu, nn.ELU, functional.elu),
+)
+_NOT_IN_DENSE = torch.relu_, "relu_", "contiguous", "float", operator.mul, operator.imul
+STACK = _COMMON | {*_NOT_IN_DENSE, operator.getitem, len, Idiom.DICT_OUTPUT}
+DENSE = _COMMON | {*_ACTIVATIONS, nn.LayerNorm}
+CONVOLUTION_OF_0_3 = _COMMON | {
+    *_ACTIVATIONS,
+    *_NOT_IN_DENSE,
+    *(nn.Conv2d, nn.Unflatten, "unsqueeze", store_channels_last, Idiom.SIZE_ARITHMETIC),
+    *(nn.SELU, nn.Mish, nn.Softplus, nn.ReLU6, nn.Hardswish),
+    *(functional.selu, functional.mish, functional.softplus, functional.relu6, functional.hardswish),
+    *(operator.add, operator.iadd, operator.sub, operator.isub, operator.truediv, operator.itruediv),
+    *(nn.MaxPool2d, functional.max_pool2d, torch.max_pool2d, nn.AvgPool2d, functional.avg_pool2d),
+    *(nn.AdaptiveAvgPool2d, nn.AdaptiveMaxPool2d, functional.adaptive_avg_pool2d, functional.adaptive_max_pool2d),
+    *(nn.Softmax, functional.softmax, torch.softmax, "softmax"),
+    *(nn.Dropout, functional.dropout, nn.Dropout2d, functional.dropout2d),
+}
+CONVOLUTION = CONVOLUTION_OF_0_3 | {
+    *(nn.BatchNorm1d, nn.BatchNorm2d, functional.batch_norm, functional.conv2d, functional.linear),
+    *(torch.mean, "mean", Idiom.ATTRIBUTE, Idiom.LEN),
+}
+
+
+def trace_chain(module: nn.Module, input_shape: Shape, spellings: Set[object]) -> Table:
+    """Return the table of a chain that uses each trainable parameter once, and no other, or raise UnsupportedError."""
+    table = trace_table(module, input_shape, only=spellings)
+    if any(layer.inputs != (depth,) for depth, layer in enumerate(table.layers)):
+        raise UnsupportedError("the module is not a chain")
+    if sorted(map(id, list_parameters(table))) != sorted(map(id, list_trainable_parameters(module))):
+        raise UnsupportedError("a parameter is frozen, unused or used twice")
+    return table
+
+
+def list_parameters(table: Table) -> list[Tensor]:
+    """Return the weights and biases in the order of their use."""
+    tensors = (getattr(layer.operation, name, None) for layer in table.layers for name in ("weight", "bias"))
+    return [tensor for tensor in tensors if tensor is not None]
