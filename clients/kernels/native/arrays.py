@@ -1,0 +1,41 @@
+"""The arrays that the library reads and writes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+Floats = npt.NDArray[np.float32]
+Integers = npt.NDArray[np.int64]
+LINE = 16
+"""The floats in a cache line."""
+
+
+def round_up(count: int, multiple: int) -> int:
+    """Return the least multiple of `multiple` from `count` on."""
+    return count + -count % multiple
+
+
+def allocate(size: int, aligned_at: int = 0) -> Floats:
+    """Return an empty vector whose entry `aligned_at` starts a cache line. Alignment changes only the speed."""
+    memory = np.empty(size + LINE, np.float32)
+    first = -(memory.ctypes.data // 4 + aligned_at) % LINE
+    return memory[first : first + size]
+
+
+def get_address(array: npt.NDArray[Any] | None, size: int, dtype: npt.DTypeLike = np.float32) -> int | None:
+    """Return the address of an array, after checking that the library can read `size` entries there."""
+    if array is None:
+        return None
+    if array.dtype != dtype or array.size != size or not (array.flags.c_contiguous and array.flags.aligned):
+        found = f"{array.dtype} of shape {array.shape} and strides {array.strides}"
+        raise ValueError(f"the native kernel needs {size} contiguous entries of {np.dtype(dtype)}, got {found}")
+    return array.ctypes.data
+
+
+def as_floats(array: npt.NDArray[Any]) -> Floats:
+    """Return an array in a form that the library can read, without a copy if possible."""
+    is_ready = array.dtype == np.float32 and array.flags.c_contiguous and array.flags.aligned
+    return array if is_ready else np.array(array, np.float32, order="C")

@@ -1,0 +1,96 @@
+"""Compile the native library. Installation does this; after a change of the sources, run
+
+    python -m fedsim.clients.kernels.native.build [--portable]
+
+`CC` names the compiler, GCC or Clang. The installer runs this file, so it imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import os
+import platform
+import shlex
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+FOLDER = Path(__file__).resolve().parent
+SOURCES = FOLDER / "c"
+FLAGS = ("-std=gnu11", "-O3", "-ffp-contract=off", "-fno-math-errno", "-fno-strict-aliasing", "-fPIC", "-fvisibility=hidden")
+AVX2_FLAGS = ("-mavx2", "-mfma")
+PORTABLE_FLAGS = ("-DFEDSIM_PORTABLE", "-DFEDSIM_SMALL_CODE", "-O2")
+
+
+class BuildError(Exception):
+    """The compiler is missing or has failed."""
+
+
+def hash_sources() -> str:
+    """Return a short hash of the C sources."""
+    digest = hashlib.sha256(" ".join(FLAGS).encode())
+    for path in sorted(SOURCES.glob("*.[ch]")):
+        digest.update(path.read_bytes())
+    return digest.hexdigest()[:12]
+
+
+def name_library(digest: str) -> str:
+    """Return the library's file name. It holds the hash of the sources, so that a stale build is never loaded."""
+    return f"libfedsim-{platform.machine()}-{digest}.so"
+
+
+def find_compiler() -> list[str]:
+    """Return the command of the C compiler."""
+    installed = next(filter(shutil.which, ("cc", "gcc", "clang")), "cc")
+    return shlex.split(os.environ.get("CC") or installed)
+
+
+def compile_sources(command: Sequence[str], target: Path, link: Sequence[str] = ("-shared",)) -> None:
+    """Compile the sources in parallel with `command`, and link them into `target`, which appears only when whole."""
+
+    def run(*arguments: str | Path) -> None:
+        try:
+            subprocess.run([*command, *arguments], check=True, capture_output=True, text=True)
+        except OSError as error:
+            raise BuildError(f"cannot run the C compiler {command[0]}: {error.strerror}") from error
+        except subprocess.CalledProcessError as error:
+            raise BuildError(f"the C compiler {command[0]} failed\n{error.stderr}".strip()) from error
+
+    with tempfile.TemporaryDirectory(dir=target.parent, prefix=".build") as name:
+        objects = {source: Path(name, f"{source.stem}.o") for source in sorted(SOURCES.glob("*.c"))}
+        with ThreadPoolExecutor(os.cpu_count()) as pool:
+            list(pool.map(lambda source: run("-c", source, "-o", objects[source]), objects))
+        run(*link, *objects.values(), "-lm", "-o", Path(name, target.name))
+        Path(name, target.name).replace(target)
+
+
+def build_library(folder: Path = FOLDER, *, portable: bool = False) -> Path:
+    """Build the library for this kind of processor in `folder`, and remove stale builds."""
+    target = folder / name_library(hash_sources())
+    flags = AVX2_FLAGS if platform.machine().lower() in ("x86_64", "amd64") else ()
+    compile_sources([*find_compiler(), *FLAGS, *(PORTABLE_FLAGS if portable else flags)], target)
+    for stale in set(folder.glob(name_library("*"))) - {target}:
+        stale.unlink()
+    return target
+
+
+def main() -> None:
+    """Build the library in place."""
+    parser = argparse.ArgumentParser(description="Compile fedsim's native library.")
+    parser.add_argument("--portable", action="store_true", help="use plain C: the same bits, but far slower")
+    parser.add_argument("--if-stale", action="store_true", help="keep a library that matches the sources")
+    options = parser.parse_args()
+    if options.if_stale and (FOLDER / name_library(hash_sources())).exists():
+        return
+    try:
+        parser.exit(0, f"built {build_library(portable=options.portable)}\n")
+    except (BuildError, OSError) as error:
+        parser.exit(2, f"{error}\nThe build needs GCC or Clang, which CC can name, and the right to write to {FOLDER}\n")
+
+
+if __name__ == "__main__":
+    main()

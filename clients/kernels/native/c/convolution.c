@@ -1,0 +1,215 @@
+/* A convolution, with the 2x2 max pooling and the ReLU that may follow it. Its weights are [filter][channel][area]. */
+#include "convolution.h"
+
+static void *reserve(Plan *plan, float *scratch, Index floats) {
+    float *start = scratch ? scratch + plan->size : NULL;
+    /* A vector that starts in the last pixel of an image may end beyond it. */
+    plan->size += spread(floats + LANES);
+    return start;
+}
+
+static Plan measure(const Layer *layer) {
+    const Window *k = &layer->window;
+    Plan p = {.layer = layer, .channels = layer->x.channels, .filters = layer->y.channels, .in = layer->x.pixel, .out = layer->y.pixel};
+    p.area = k->height * k->width;
+    p.taps = p.channels * p.area;
+    p.run = round_up(k->width * p.in, LANES);
+    p.height = layer->y.height << layer->has_pool;
+    p.width = layer->y.width << layer->has_pool;
+    Index rows = round_up(p.height, layer->algorithm == DIRECT ? 1 : TILE);
+    Index columns = round_up(p.width, layer->algorithm == WINOGRAD ? TILE : 1);
+    p.z_row = columns * p.out;
+    p.z_image = (layer->algorithm == WINOGRAD ? rows : p.height) * p.z_row;
+    p.x_rows = most((rows - 1) * k->row_stride + k->height, k->top + layer->x.height);
+    p.x_row = round_up(most((columns - 1) * k->column_stride + k->width, k->left + layer->x.width) * p.in, LANES);
+    p.x_image = p.x_rows * p.x_row;
+    /* Filters that exceed the cache must serve more tiles each time that they are read. */
+    p.tiles = p.channels * p.out > 1024 ? 48 : 18;
+    p.group = least(layer->planned_batch, most(1, p.tiles * TILE * TILE / (rows * columns)));
+    return p;
+}
+
+static Plan make_plan(const Layer *layer, float *scratch) {
+    Plan p = measure(layer);
+    const Window *k = &layer->window;
+    Index backward = layer->y.gradient != NULL, pixels = p.height * p.width;
+    p.x = reserve(&p, scratch, p.group * p.x_image);
+    p.z = reserve(&p, scratch, most(TILE * p.z_row, backward * p.group * p.z_image));
+    p.w = reserve(&p, scratch, p.area * p.in * p.out);
+    p.bias = reserve(&p, scratch, p.out);
+    p.tap_offsets = reserve(&p, scratch, 2 * p.taps);
+    p.pixel_offsets = reserve(&p, scratch, 2 * p.group * pixels);
+    if (layer->algorithm != DIRECT) {
+        bool by_rows = layer->algorithm == WINOGRAD_ROWS;
+        Index points = TILE + k->height - 1, planes = by_rows ? points : points * points;
+        p.u_plane = spread((by_rows ? k->width : 1) * p.in * p.out);
+        p.v_plane = spread(by_rows ? p.x_row : p.tiles * p.in);
+        p.m_plane = spread(by_rows ? p.z_row : p.tiles * p.out);
+        p.u = reserve(&p, scratch, planes * p.u_plane);
+        p.v = reserve(&p, scratch, planes * p.v_plane);
+        p.m = reserve(&p, scratch, planes * p.m_plane);
+        p.du = reserve(&p, scratch, backward * planes * p.u_plane);
+    }
+    p.dx = reserve(&p, scratch, backward * p.group * p.x_image);
+    p.dw = reserve(&p, scratch, backward * k->height * p.run * p.out);
+    p.flat = reserve(&p, scratch, backward * p.filters * p.taps);
+    p.patches = reserve(&p, scratch, backward * PATCHES * p.area * p.in);
+    p.terms = reserve(&p, scratch, backward * pixels);
+    p.term_offsets = reserve(&p, scratch, backward * 2 * pixels);
+    return p;
+}
+
+Index convolution_scratch_size(const Layer *layer) { return make_plan(layer, NULL).size; }
+
+static Plan begin(const Call *call, const Layer *layer) {
+    Plan p = make_plan(layer, call->scratch);
+    const Window k = layer->window;
+    Index *tap = p.tap_offsets, *pixel = p.pixel_offsets;
+    FOR (i, p.channels) FOR (r, k.height) FOR (c, k.width) *tap++ = r * p.x_row + c * p.in + i;
+    FOR (n, p.group) FOR (r, p.height) FOR (c, p.width) *pixel++ = n * p.x_image + r * k.row_stride * p.x_row + c * k.column_stride * p.in;
+    clear(p.x, p.group * p.x_image + LANES);
+    return p;
+}
+
+static Index locate_row(const Plan *p, Index n, Index r) {
+    return n * p->x_image + (p->layer->window.top + r) * p->x_row + p->layer->window.left * p->in;
+}
+
+/* For rows of an image, memcpy takes longer to start than to copy. */
+INLINE void copy_row(float *to, const float *from, Index length) {
+    if (length < LANES) {
+        copy(to, from, length);
+        return;
+    }
+    FOR_VECTORS (i, length - LANES) store(to + i, in_register(load(from + i)));
+    store(to + length - LANES, load(from + length - LANES));
+}
+
+static void pad_images(const Plan *p, Index first, Index count) {
+    const Tensor *x = &p->layer->x;
+    Index length = x->width * x->pixel;
+    FOR (n, count) FOR (r, x->height) copy_row(p->x + locate_row(p, n, r), values_of(x, first + n) + r * length, length);
+}
+
+static void crop_gradients(const Plan *p, Index first, Index count) {
+    const Tensor *x = &p->layer->x;
+    Index length = x->width * x->pixel;
+    FOR (n, count) FOR (r, x->height) copy_row(gradient_of(x, first + n) + r * length, p->dx + locate_row(p, n, r), length);
+}
+
+void finish_band(const Plan *plan, Index n, Index top) {
+    const Layer layer = *plan->layer;
+    Index out = plan->out, row = plan->z_row, rows = least(TILE, plan->height - top);
+    for (Index r = 0; r < rows; r += 1 + layer.has_pool) FOR_VECTORS (f, out) {
+        Vec bias = load(plan->bias + f);
+        const float *z = plan->z + r * row + f;
+        Index at = n * layer.y.example + ((top + r) >> layer.has_pool) * layer.y.width * out + f;
+        for (Index c = 0; c < layer.y.width * out; c += out) {
+            const float *a = z + (c << layer.has_pool);
+            if (layer.has_pool)
+                finish_window(&layer, at + c, bias, load(a), load(a + out), load(a + row), load(a + row + out));
+            else
+                finish_pixel(&layer, at + c, add(load(a), bias));
+        }
+    }
+}
+
+void convolution_forward(const Call *call, const Layer *layer) {
+    const Plan p = begin(call, layer);
+    transpose(p.filters, p.taps, call->weights + layer->weight->offset, p.taps, p.w, p.out, true);
+    FOR_VECTORS (f, p.out) store(p.bias + f, load_parameter(call, layer->bias, f, 0));
+    if (layer->algorithm != DIRECT) winograd_prepare_forward(&p);
+    for (Index first = 0; first < call->batch; first += p.group) {
+        Index count = least(p.group, call->batch - first);
+        pad_images(&p, first, count);
+        (layer->algorithm == DIRECT ? direct_forward : winograd_forward)(&p, first, count);
+    }
+}
+
+static void add_bias_gradient(const Plan *p, Index n) {
+    const Tensor y = p->layer->y;
+    FOR (r, y.height) FOR_VECTORS (f, y.pixel) {
+        const float *dy = gradient_of(&y, n) + r * y.width * y.pixel + f;
+        Vec sum = zero();
+        FOR (c, y.width) sum = add(sum, load(dy + c * y.pixel));
+        add_to(p->bias + f, sum);
+    }
+}
+
+/* Return the gradient of a group's z, given that of y. */
+static const float *unpool(const Plan *p, Index first, Index count) {
+    const Layer *layer = p->layer;
+    const Tensor y = layer->y;
+    Index length = y.width * y.pixel, z_row = p->z_row;
+    if (!layer->has_pool && count_floats(&y) == p->z_image && y.example == p->z_image) return gradient_of(&y, first);
+    FOR (n, count) FOR (r, y.height) {
+        Index at = (first + n) * y.example + r * length;
+        float *dz = p->z + n * p->z_image + (r << layer->has_pool) * z_row;
+        if (!layer->has_pool) {
+            copy_row(dz, y.gradient + at, length);
+            continue;
+        }
+        const float *winners = layer->saved + at;
+        for (Index c = 0; c < length; c += y.pixel) FOR_VECTORS (f, y.pixel) {
+            Vec dy = load(y.gradient + at + c + f), winner = load(winners + c + f);
+            UNROLL (q, 4) store(dz + q / 2 * z_row + q % 2 * y.pixel + 2 * c + f, unless(differs(winner, splat((float)q)), dy));
+        }
+    }
+    return p->z;
+}
+
+static void deliver_gradients(const Call *call, const Plan *p, Index n) {
+    const Layer *layer = p->layer;
+    const Window k = layer->window;
+    deliver(call, layer->bias, n, p->bias);
+    if (!trains(layer->weight)) return;
+    if (!layer->skips_losers) {
+        transpose(p->taps, p->filters, p->dw, p->out, p->flat, p->taps, false);
+    } else if (p->in % LANES == 0) {
+        FOR (f, p->filters) transpose(p->area, p->channels, p->dw + f * p->area * p->in, p->in, p->flat + f * p->taps, p->area, false);
+    } else {
+        float *to = p->flat;
+        FOR (f, p->filters) FOR (i, p->channels) FOR (r, k.height) FOR (c, k.width) *to++ = p->dw[(f * k.height + r) * p->run + c * p->in + i];
+    }
+    deliver(call, layer->weight, n, p->flat);
+}
+
+/* Compute dx of the examples from `start` to `end`, and deliver the sum of their parameters' gradients. */
+static void backward_range(const Call *call, const Plan *p, Index start, Index end) {
+    const Layer *layer = p->layer;
+    bool needs_dx = layer->x.gradient, needs_dw = trains(layer->weight), is_winograd = layer->algorithm == WINOGRAD;
+    bool dw_from_dz = needs_dw && !layer->skips_losers;
+    clear(p->bias, p->out);
+    if (!is_winograd || !dw_from_dz) clear(p->dw, layer->window.height * p->run * p->out);
+    for (Index first = start; first < end; first += p->group) {
+        Index count = least(p->group, end - first);
+        FOR (n, count) {
+            undo_relu(layer, first + n);
+            if (layer->bias) add_bias_gradient(p, first + n);
+        }
+        if (needs_dw) pad_images(p, first, count);
+        if (needs_dw && layer->skips_losers) winners_add_weight_gradient(p, first, count);
+        if (!needs_dx && !dw_from_dz) continue;
+        const float *dz = unpool(p, first, count);
+        if (needs_dx) clear(p->dx, count * p->x_image);
+        if (is_winograd) winograd_backward(p, dz, first - start, count, dw_from_dz);
+        if (!is_winograd && dw_from_dz) direct_add_weight_gradient(p, dz, count);
+        if (!is_winograd && needs_dx) direct_add_input_gradient(p, dz, count);
+        if (needs_dx) crop_gradients(p, first, count);
+    }
+    if (is_winograd && dw_from_dz) winograd_finish_weight_gradient(p);
+    deliver_gradients(call, p, start);
+}
+
+void convolution_backward(const Call *call, const Layer *layer) {
+    const Plan p = begin(call, layer);
+    if (layer->x.gradient) {
+        const float *w = call->weights + layer->weight->offset;
+        FOR (f, p.filters) transpose(p.channels, p.area, w + f * p.taps, p.area, p.w + f * p.area * p.in, p.in, true);
+        if (layer->algorithm == WINOGRAD) winograd_prepare_backward(&p);
+    }
+    /* The tiles at the edges reach beyond z. */
+    if (layer->algorithm == WINOGRAD) clear(p.z, p.group * p.z_image);
+    Index size = call->mode == PER_EXAMPLE ? 1 : call->batch;
+    for (Index n = 0; n < call->batch; n += size) backward_range(call, &p, n, n + size);
+}

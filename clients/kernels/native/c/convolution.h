@@ -1,0 +1,62 @@
+/* What the algorithms of a convolution share. z is the convolution itself, before the bias, pooling and ReLU.
+ *
+ * A batch is processed in groups of images that fit the cache. Each group is first copied into a border of zeros. */
+#pragma once
+
+#include "matrix.h"
+
+#define TILE ((Index)4)     /* The side of a Winograd tile of z, and the height of a band of z. */
+#define PATCHES ((Index)24) /* The direct algorithm computes the gradients of so many patches at a time. */
+
+typedef struct {
+    const Layer *layer;
+    Index channels, filters; /* As in the module. */
+    Index in, out;           /* The same with padding: the strides of a pixel of x and z. */
+    Index area, taps;        /* The size of a filter, for one channel and for all. */
+    Index height, width;     /* The part of z that y depends on. */
+    Index group, tiles;      /* The images, and the Winograd tiles, that are processed at a time. */
+    Index x_rows, x_row, x_image, z_row, z_image;
+    Index run; /* The floats of one row of a patch, in whole vectors. */
+
+    float *x, *dx;       /* [group][x_rows][x_row] */
+    float *z;            /* A band of z, or the gradient of a group's z in whole tiles. */
+    float *w;            /* [channel][area][out] in the forward pass, [filter][area][in] in the backward pass */
+    float *dw;           /* [channel][area][out], or [filter][row][run] from the winners */
+    float *flat;         /* dw in PyTorch's order */
+    float *bias;         /* [out], or its gradient */
+    float *u, *du;       /* The transformed filters, and their gradient. */
+    float *v, *m;        /* The transformed tiles of x and of z. */
+    float *patches;      /* [PATCHES][area][in] */
+    float *terms;        /* The gradients of one filter's winners, */
+    Index *term_offsets; /* and where their patches start. */
+    Index *tap_offsets, *pixel_offsets; /* Tap t of pixel p of a group's z reads x[pixel_offsets[p] + tap_offsets[t]]. */
+    Index u_plane, v_plane, m_plane, size;
+} Plan;
+
+/* Apply the ReLU to one vector of z + bias, and store it at `at` in y. */
+INLINE void finish_pixel(const Layer *layer, Index at, Vec z) { store(layer->y.values + at, layer->has_relu ? relu(z) : z); }
+
+/* The same for the largest of four. As in PyTorch, the first wins a tie, and NaN is passed on. */
+INLINE void finish_window(const Layer *layer, Index at, Vec bias, Vec a, Vec b, Vec c, Vec d) {
+    Vec top = larger(b, a), bottom = larger(d, c);
+    Vec best = choose(either(has_nan(a, b), has_nan(c, d)), splat(NAN), larger(bottom, top));
+    finish_pixel(layer, at, add(best, bias));
+    if (!layer->saved) return;
+    Vec upper = unless(at_most(b, a), splat(1)), lower = choose(above(d, c), splat(3), splat(2));
+    store(layer->saved + at, choose(above(bottom, top), lower, upper));
+}
+
+/* Turn the band of z that starts at row `top` into y. */
+void finish_band(const Plan *plan, Index n, Index top);
+
+/* These take the group of `count` images that starts with example `first`. */
+void direct_forward(const Plan *plan, Index first, Index count);
+void direct_add_weight_gradient(const Plan *plan, const float *dz, Index count);
+void direct_add_input_gradient(const Plan *plan, const float *dz, Index count);
+void winners_add_weight_gradient(const Plan *plan, Index first, Index count);
+
+void winograd_prepare_forward(const Plan *plan);
+void winograd_forward(const Plan *plan, Index first, Index count);
+void winograd_prepare_backward(const Plan *plan);
+void winograd_backward(const Plan *plan, const float *dz, Index first, Index count, bool needs_dw);
+void winograd_finish_weight_gradient(const Plan *plan);

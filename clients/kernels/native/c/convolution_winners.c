@@ -1,0 +1,87 @@
+/* The weights' gradient of a convolution before max pooling. Only a window's winner has a gradient, and only if its
+ * ReLU is active, so at most a quarter of the patches are visited. */
+#include "convolution.h"
+
+enum { MAX_SUMS = 12 };
+
+/* dw += the sum of the terms, each times `rows` rows and `vectors` vectors of its patch. */
+INLINE void add_terms(Index rows, Index vectors, const Plan *p, Index count, const float *x, float *dw) {
+    Vec sum[MAX_SUMS];
+    Index run = p->run;
+    UNROLL (r, rows) UNROLL (v, vectors) sum[r * vectors + v] = zero();
+    Index t = 0;
+    do {
+        const float *patch = x + p->term_offsets[t];
+        Vec g = splat(p->terms[t]);
+        UNROLL (r, rows) UNROLL (v, vectors) sum[r * vectors + v] = mad(g, load(patch + r * p->x_row + v * LANES), sum[r * vectors + v]);
+    } while (++t < count);
+    UNROLL (r, rows) UNROLL (v, vectors) add_to(dw + r * run + v * LANES, sum[r * vectors + v]);
+}
+
+__attribute__((noinline)) static void add_patches(const Plan *p, Index count, const float *x, float *dw) {
+    Index height = p->layer->window.height, length = p->run / LANES, parts = divide_up(length, MAX_SUMS);
+    Index widest = divide_up(length, parts), tallest = least(5, MAX_SUMS / widest);
+    for (Index r = 0; r < height; r += tallest) for (Index v = 0; v < length; v += widest) {
+        const float *from = x + r * p->x_row + v * LANES;
+        float *to = dw + r * p->run + v * LANES;
+        // clang-format off
+#define SHAPE(R, V) case (R) * 16 + (V): add_terms(R, V, p, count, from, to); break;
+        switch (least(tallest, height - r) * 16 + least(widest, length - v)) {
+            SHAPE(1, 1) SHAPE(1, 2) SHAPE(1, 3) SHAPE(1, 4) SHAPE(1, 5) SHAPE(1, 6)
+            SHAPE(1, 7) SHAPE(1, 8) SHAPE(1, 9) SHAPE(1, 10) SHAPE(1, 11) SHAPE(1, 12)
+            SHAPE(2, 1) SHAPE(2, 2) SHAPE(2, 3) SHAPE(2, 4) SHAPE(2, 5) SHAPE(2, 6)
+            SHAPE(3, 1) SHAPE(3, 2) SHAPE(3, 3) SHAPE(3, 4)
+            SHAPE(4, 1) SHAPE(4, 2) SHAPE(4, 3) SHAPE(5, 1) SHAPE(5, 2)
+        }
+        // clang-format on
+    }
+}
+
+/* List the winners of one filter that have a gradient, without a branch that could be mispredicted. */
+__attribute__((noinline)) static Index list_terms(const Plan *p, Index n, Index filter) {
+    const Tensor y = p->layer->y;
+    const float *dy = gradient_of(&y, n) + filter, *winners = p->layer->saved + n * y.example + filter;
+    Index right = p->pixel_offsets[1], down = p->pixel_offsets[p->width], count = 0, at = 0;
+    const Index corners[4] = {0, right, down, down + right};
+    float *terms = p->terms;
+    Index *offsets = p->term_offsets;
+    FOR (r, y.height) FOR (c, y.width) {
+        uint32_t g;
+        memcpy(&g, dy + at, sizeof g);
+        memcpy(terms + count, &g, sizeof g);
+        offsets[count] = 2 * (r * down + c * right) + corners[(Index)winners[at]];
+        count += g != 0;
+        at += y.pixel;
+    }
+    return count;
+}
+
+/* Return 0, or NaN if a patch holds a value that is not finite. */
+static float multiply_by_zero(const Plan *p, const float *x) {
+    const Window *k = &p->layer->window;
+    const Tensor *image = &p->layer->x;
+    Index rows = least(p->x_rows, k->top + image->height), step = p->in % LANES ? LANES : p->in;
+    float lanes[LANES], total = 0;
+    FOR_VECTORS (i, step) {
+        Vec found = zero();
+        for (Index at = k->top * p->x_row + i; at < rows * p->x_row; at += step)
+            found = either(found, has_nan(zero(), mul(zero(), load(x + at))));
+        store(lanes, choose(found, splat(NAN), zero()));
+        FOR (lane, p->in % LANES ? LANES : least(LANES, p->channels - i)) total += lanes[lane];
+    }
+    return total;
+}
+
+void winners_add_weight_gradient(const Plan *p, Index first, Index count) {
+    FOR (n, count) {
+        const float *x = p->x + n * p->x_image;
+        /* A skipped patch must not hide an infinite input. */
+        float skipped = multiply_by_zero(p, x);
+        FOR (f, p->filters) {
+            float *dw = p->dw + f * p->layer->window.height * p->run;
+            Index terms = list_terms(p, first + n, f);
+            if (terms) add_patches(p, terms, x, dw);
+            dw[0] += skipped;
+        }
+    }
+}

@@ -1,0 +1,55 @@
+/* Read a batch from a dataset, with the same arithmetic and augmentation as the loaders in Python. */
+#include "network.h"
+
+static void standardize(const Examples *examples, Index row, Index size, float *restrict to) {
+    float divisor = (float)examples->divisor;
+    if (examples->has_bytes) {
+        const uint8_t *restrict from = (const uint8_t *)examples->x + row * size;
+        FOR (i, size) to[i] = (float)from[i] / divisor;
+    } else {
+        copy(to, (const float *)examples->x + row * size, size);
+        if (divisor != 1) FOR (i, size) to[i] /= divisor;
+    }
+    const float *mean = examples->mean, *deviation = examples->deviation;
+    if (mean) FOR (i, size) to[i] = (to[i] - mean[i]) / deviation[i];
+}
+
+/* plane[r][c] = plane[r + down][c + right], or `fill` where that is outside. */
+static void shift(float *plane, Index height, Index width, Index down, Index right, float fill) {
+    Index distance = down * width + right, kept = height * width - most(distance, -distance);
+    if (kept > 0) memmove(plane + most(-distance, 0), plane + most(distance, 0), (size_t)kept * sizeof(float));
+    Index rows = least(height, most(down, -down)), columns = least(width, most(right, -right));
+    FOR (i, rows * width) plane[(down > 0 ? (height - rows) * width : 0) + i] = fill;
+    FOR (c, columns) FOR (r, height) plane[r * width + (right > 0 ? width - columns : 0) + c] = fill;
+}
+
+static void mirror(float *restrict plane, Index height, Index width, float *restrict spare) {
+    copy(spare, plane, height * width);
+    FOR (r, height) FOR (c, width) plane[r * width + c] = spare[r * width + width - 1 - c];
+}
+
+static void augment(const Call *call, Index number, float *image) {
+    const Examples *e = &call->examples;
+    FOR (k, e->augmentations) {
+        const int64_t *move = e->moves + 3 * (number * e->augmentations + k);
+        Index pixels = e->height * e->width, channels = call->input.channels / pixels;
+        FOR (c, channels) {
+            if (move[0] || move[1]) shift(image + c * pixels, e->height, e->width, move[0], move[1], e->fills[k * channels + c]);
+            if (move[2]) mirror(image + c * pixels, e->height, e->width, call->scratch);
+        }
+    }
+}
+
+void load_examples(const Call *call) {
+    const Examples *examples = &call->examples;
+    Index size = call->input.channels, bytes = examples->has_bytes ? size : 4 * size;
+    FOR (n, call->batch) {
+        Index number = call->first + n;
+        if (examples->rows && n + 1 < call->batch) {
+            const char *next = (const char *)examples->x + examples->rows[number + 1] * bytes;
+            for (Index i = 0; i < least(bytes, 4096); i += 64) __builtin_prefetch(next + i);
+        }
+        standardize(examples, examples->rows ? examples->rows[number] : number, size, values_of(&call->input, n));
+        augment(call, number, values_of(&call->input, n));
+    }
+}

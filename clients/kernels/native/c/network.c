@@ -1,0 +1,93 @@
+/* The library's entry points, from single passes to all steps of a client. */
+#include "network.h"
+
+#define EXPORT __attribute__((visibility("default")))
+
+static const struct {
+    Pass *forward, *backward;
+} PASSES[] = {
+    [DENSE] = {dense_forward, dense_backward},
+    [CONVOLUTION] = {convolution_forward, convolution_backward},
+    [MAX_POOL] = {max_pool_forward, max_pool_backward},
+    [AVERAGE_POOL] = {average_pool_forward, average_pool_backward},
+    [NORM] = {norm_forward, norm_backward},
+    [SUM] = {sum_forward, sum_backward},
+    [TANH] = {tanh_forward, tanh_backward},
+    [DROPOUT] = {dropout_forward, dropout_backward},
+    [TO_IMAGE] = {reorder_forward, reorder_backward},
+    [TO_FLAT] = {reorder_forward, reorder_backward},
+    [PAD_CHANNELS] = {pad_channels_forward, pad_channels_backward},
+    [LOG_SOFTMAX] = {log_softmax_forward, log_softmax_backward},
+};
+
+/* The floats of scratch memory that the calls of a network need. */
+EXPORT Index fedsim_scratch_size(const Call *call) {
+    Index size = call->input.channels;
+    FOR (l, call->num_layers) {
+        const Layer *layer = call->layers + l;
+        if (layer->kind == DENSE) size = most(size, dense_scratch_size(layer));
+        if (layer->kind == CONVOLUTION) size = most(size, convolution_scratch_size(layer));
+        if (layer->kind == NORM) size = most(size, norm_scratch_size(layer));
+        if (layer->kind == DROPOUT) size = most(size, count_floats(&layer->x));
+    }
+    return size;
+}
+
+EXPORT void fedsim_forward(Call *call) {
+    load_examples(call);
+    FOR (l, call->num_layers) PASSES[call->layers[l].kind].forward(call, call->layers + l);
+}
+
+static void add_to_total(const Tensor t, Index batch) {
+    if (t.total) FOR_VECTORS (i, batch * t.example) add_to(t.total + i, load(t.gradient + i));
+}
+
+/* Start from the gradient of the last layer's output. */
+EXPORT void fedsim_backward(Call *call) {
+    Index first = 0;
+    while (first < call->num_layers && !trains(call->layers[first].weight) && !trains(call->layers[first].bias)) first++;
+    for (Index l = call->num_layers - 1; l >= first; l--) {
+        const Layer *layer = call->layers + l;
+        if (!layer->y.gradient) continue;
+        PASSES[layer->kind].backward(call, layer);
+        add_to_total(layer->x, call->batch);
+        add_to_total(layer->other, call->batch);
+    }
+    if (call->mode == PER_EXAMPLE) add_clipped_gradients(call);
+}
+
+/* Both passes, with the cross-entropy between them. */
+EXPORT void fedsim_differentiate(Call *call) {
+    fedsim_forward(call);
+    call->loss = cross_entropy(call, &call->layers[call->num_layers - 1].y);
+    fedsim_backward(call);
+}
+
+/* Take an SGD step with the call's gradient. */
+EXPORT void fedsim_descend(Call *call) {
+    call->mode = DESCEND;
+    FOR (k, call->num_parameters) deliver(call, call->parameters + k, 0, call->gradient + call->parameters[k].offset);
+}
+
+/* Take SGD steps on the cross-entropy, and add each batch's mean loss to the call's. */
+EXPORT void fedsim_train(Call *call) {
+    Call step = *call;
+    step.mode = DESCEND;
+    FOR (k, call->steps) {
+        step.first = call->first + k * call->stride;
+        step.batch = call->sizes[k];
+        step.loss_scale = 1 / (double)step.batch;
+        step.sgd.rate = (float)call->rates[k];
+        fedsim_differentiate(&step);
+        call->loss += step.loss;
+    }
+}
+
+/* Whether this processor has the instructions of this build. The function itself uses none of them. */
+#ifdef __AVX2__
+__attribute__((target("no-avx"))) EXPORT int fedsim_is_supported(void) {
+    return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma");
+}
+#else
+EXPORT int fedsim_is_supported(void) { return 1; }
+#endif

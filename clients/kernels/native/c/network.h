@@ -1,0 +1,146 @@
+/* What Python passes to the library; structs.py mirrors it. Python owns all memory, and has checked shapes and labels.
+ *
+ * The library has no state. Each sum has an order that depends only on the shapes. The lanes that pad the channels may
+ * hold anything, and never reach a result. */
+#pragma once
+
+#include "vector.h"
+
+/* A batch as [example][row][column][channel]. A flat tensor is one pixel. */
+typedef struct {
+    float *values;
+    float *gradient; /* Null if nothing before it trains. */
+    float *total;    /* If the tensor has several readers, the sum to which this reader's gradient is added. */
+    Index height, width, channels;
+    Index pixel, example; /* Strides. `pixel` is a multiple of LANES, except in a convolution's first images. */
+} Tensor;
+
+/* One tensor of the flat parameter vector, in PyTorch's order. */
+typedef struct {
+    Index offset, size;
+    Index column; /* Its place in a row of per-example gradients. */
+    Index is_frozen;
+    Index is_private; /* No proximal term applies. */
+} Parameter;
+
+typedef enum { DENSE, CONVOLUTION, MAX_POOL, AVERAGE_POOL, NORM, SUM, TANH, DROPOUT, TO_IMAGE, TO_FLAT, PAD_CHANNELS, LOG_SOFTMAX } Kind;
+typedef enum { DIRECT, WINOGRAD_ROWS, WINOGRAD } Algorithm;
+
+typedef struct {
+    Index height, width, row_stride, column_stride, top, left;
+} Window;
+
+typedef struct {
+    Index kind;
+    Tensor x, other, y;             /* Only a sum has an `other` input. */
+    const Parameter *weight, *bias; /* Either may be null. */
+    float *saved;                   /* Pooling winners, a normalization's moments, or a dropout mask. */
+    Index has_relu;                 /* A ReLU follows. */
+    Window window;
+
+    /* Convolution */
+    Index algorithm;
+    Index has_pool;      /* 2x2 max pooling follows. */
+    Index skips_losers;  /* The weights' gradient visits only the winners of that pooling. */
+    Index planned_batch; /* Scratch memory is laid out for this many examples. */
+
+    /* Normalization */
+    Index groups;         /* 0 for batch normalization. */
+    Index statistics;     /* The offset of the running means, variances and count, or -1. */
+    Index smallest_batch; /* Smaller batches are normalized with the running statistics. */
+    double eps, momentum; /* A negative momentum means a cumulative average. */
+
+    Index counts_padding; /* Average pooling */
+    Index drops_channels; /* Dropout */
+    Index first_channel;  /* Padding of channels */
+} Layer;
+
+/* g += decay w + shift + pull (w - start);  velocity = momentum velocity + g;  w -= rate velocity.
+ * The vectors are flat. A null one leaves its term out. */
+typedef struct {
+    float *velocity;
+    const float *shift, *start;
+    float rate, momentum, decay, pull;
+} Sgd;
+
+/* A dataset, as [example][channel][row][column], and the examples to read from it. */
+typedef struct {
+    const void *x;
+    const int64_t *labels;
+    const int64_t *rows; /* Null for consecutive examples. */
+    Index has_bytes;
+    double divisor;
+    const float *mean, *deviation; /* [feature], or null */
+    Index height, width, augmentations;
+    const int64_t *moves; /* [example to read][augmentation][down, right, mirrors] */
+    const float *fills;   /* [augmentation][channel] */
+} Examples;
+
+/* What the backward pass does with the parameters' gradients. */
+typedef enum { STORE, ACCUMULATE, DESCEND, PER_EXAMPLE } Mode;
+
+typedef struct {
+    const Layer *layers;
+    const Parameter *parameters;
+    Index num_layers, num_parameters;
+    Tensor input;
+    float *scratch;
+
+    Examples examples;
+    Index first, batch; /* The range of the examples to read. */
+    float *weights, *statistics;
+    Index updates_statistics;
+
+    Index mode;
+    float *gradient;
+    Sgd sgd;
+    double loss_scale; /* The weight of each example's loss. */
+    double loss;       /* The result. */
+
+    /* Per-example gradients: [example][row_size]. A dense layer's weight keeps only its output's gradient there. */
+    float *rows;
+    Index row_size;
+    double bound;
+
+    /* Several steps: step k reads sizes[k] examples from first + k * stride. */
+    Index steps, stride;
+    const int64_t *sizes;
+    const double *rates;
+} Call;
+
+INLINE Index count_pixels(const Tensor *t) { return t->height * t->width; }
+INLINE Index count_floats(const Tensor *t) { return count_pixels(t) * t->pixel; }
+INLINE float *values_of(const Tensor *t, Index n) { return t->values + n * t->example; }
+INLINE float *gradient_of(const Tensor *t, Index n) { return t->gradient + n * t->example; }
+INLINE bool trains(const Parameter *p) { return p && !p->is_frozen; }
+
+/* Some entries of a bias or a scale, which is `absent` everywhere if the layer has none. */
+INLINE Vec load_parameter(const Call *call, const Parameter *p, Index first, float absent) {
+    return p ? load_some(call->weights + p->offset + first, p->size - first) : splat(absent);
+}
+
+typedef void Pass(const Call *call, const Layer *layer);
+Pass dense_forward, dense_backward;
+Pass convolution_forward, convolution_backward;
+Pass max_pool_forward, max_pool_backward, average_pool_forward, average_pool_backward;
+Pass norm_forward, norm_backward;
+Pass sum_forward, sum_backward, tanh_forward, tanh_backward, dropout_forward, dropout_backward;
+Pass reorder_forward, reorder_backward, pad_channels_forward, pad_channels_backward;
+Pass log_softmax_forward, log_softmax_backward;
+
+Index dense_scratch_size(const Layer *layer);
+Index convolution_scratch_size(const Layer *layer);
+Index norm_scratch_size(const Layer *layer);
+
+void load_examples(const Call *call);
+void undo_relu(const Layer *layer, Index n);
+double cross_entropy(const Call *call, const Tensor *logits);
+void dense_add_gradient(const Call *call, const Layer *layer, const float *dy, Index dy_row);
+void add_clipped_gradients(const Call *call);
+
+/* Use `count` entries of a parameter's gradient, from entry `first`, as the mode says. `n` is for PER_EXAMPLE. */
+void deliver_part(const Call *call, const Parameter *p, Index n, const float *gradient, Index first, Index count);
+
+INLINE void deliver(const Call *call, const Parameter *p, Index n, const float *gradient) {
+    if (trains(p)) deliver_part(call, p, n, gradient, 0, p->size);
+}

@@ -1,0 +1,128 @@
+"""Examples for the library to read: a batch of tensors, or rows of a dataset that it standardizes and augments."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from math import prod
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from fedsim.clients.kernels.native import structs
+from fedsim.clients.kernels.native.arrays import Floats, Integers, as_floats, get_address
+from fedsim.core import ClientData
+from fedsim.data import Partitioned
+from fedsim.data.lazy import LazyData
+
+
+@dataclass(frozen=True, eq=False)
+class Examples:
+    """A sequence of examples. `Examples` in `c/network.h` describes the fields."""
+
+    x: npt.NDArray[Any]
+    y: npt.NDArray[Any] | None = None
+    rows: Integers | None = None
+    divisor: float = 1.0
+    mean: Floats | None = None
+    deviation: Floats | None = None
+    moves: Integers | None = None
+    fills: Floats | None = None
+
+    def __len__(self) -> int:
+        return len(self.x if self.rows is None else self.rows)
+
+    @cached_property
+    def targets(self) -> npt.NDArray[Any]:
+        assert self.y is not None
+        return self.y if self.rows is None else self.y[self.rows]
+
+    @cached_property
+    def classes_needed(self) -> float:
+        """The least number of outputs that the labels can index; infinite if the targets are no such labels."""
+        y = self.y
+        if y is None or y.dtype != np.int64 or y.shape != self.x.shape[:1] or not (y.flags.c_contiguous and y.flags.aligned):
+            return np.inf
+        # As an unsigned number, a negative label is too large.
+        return int(self.targets.view(np.uint64).max(initial=0)) + 1
+
+    @cached_property
+    def struct(self) -> structs.Examples:
+        size, has_bytes = prod(self.x.shape[1:]), self.x.dtype == np.uint8
+        struct = structs.Examples(has_bytes=has_bytes, divisor=self.divisor)
+        struct.x = get_address(self.x, self.x.size, np.uint8 if has_bytes else np.float32)
+        struct.labels = None if self.y is None else self.y.ctypes.data
+        struct.rows = get_address(self.rows, len(self), np.int64)
+        if self.rows is not None and self.rows.view(np.uint64).max(initial=0) >= len(self.x):
+            raise IndexError(f"a row to read is outside the dataset of {len(self.x)} examples")
+        if self.mean is not None and self.deviation is not None:
+            struct.mean = get_address(self.mean, size)
+            struct.deviation = get_address(self.deviation, size)
+        if self.moves is not None and self.fills is not None:
+            channels, struct.height, struct.width = self.x.shape[1:]
+            struct.augmentations = len(self.fills)
+            struct.moves = get_address(self.moves, len(self) * len(self.fills) * 3, np.int64)
+            struct.fills = get_address(self.fills, len(self.fills) * channels)
+        return struct
+
+
+class Batch(NamedTuple):
+    """`size` consecutive examples, with a mask for each dropout layer."""
+
+    examples: Examples
+    first: int
+    size: int
+    masks: tuple[Floats, ...] = ()
+
+    @classmethod
+    def from_tensors(cls, x: Tensor, y: Tensor | None = None) -> Batch:
+        return cls(Examples(as_floats(x.detach().numpy()), None if y is None else y.detach().numpy()), 0, x.shape[0])
+
+    def read_targets(self) -> Tensor:
+        return torch.tensor(self.examples.targets[self.first : self.first + self.size])
+
+    def split(self, limit: int) -> list[Batch]:
+        """Return parts of at most `limit` examples."""
+        if self.size <= limit:
+            return [self]
+        return [
+            Batch(self.examples, self.first + k, min(limit, self.size - k), tuple(m[k : k + limit] for m in self.masks))
+            for k in range(0, self.size, limit)
+        ]
+
+
+class Dataset:
+    """A dataset in memory, which the library reads in place."""
+
+    def __init__(self, data: Partitioned, augment: tuple[str, ...]) -> None:
+        self._data = data
+        self._mean = self._deviation = None
+        self._fills = np.zeros((len(augment), prod(data.input_shape[:1])), np.float32)
+        if data.mean is not None and data.std is not None:
+            self._mean = as_floats(np.broadcast_to(data.mean, data.input_shape))
+            self._deviation = as_floats(np.broadcast_to(data.std, data.input_shape))
+            if "crop" in augment:
+                self._fills[np.array(augment) == "crop"] = (-data.mean / data.std).reshape(-1)
+
+    @classmethod
+    def open(cls, data: ClientData, augment: tuple[str, ...]) -> Dataset | None:
+        """Return None if Python must load the examples."""
+        if not isinstance(data, Partitioned) or isinstance(data, LazyData) or data.shift is not None:
+            return None
+        if data.x.dtype not in (np.uint8, np.float32) or not (data.x.flags.c_contiguous and data.x.flags.aligned):
+            return None
+        has_black = all(part is None or prod(part.shape[-2:]) == 1 for part in (data.mean, data.std))
+        # The library moves no mask with its image.
+        if augment and not (data.x.ndim == 4 and data.y.ndim <= 2 and has_black):
+            return None
+        return cls(data, augment)
+
+    def select(self, client: int, positions: Integers, moves: Integers | None) -> Examples:
+        """Return a client's examples at some positions."""
+        data = self._data
+        own = data.order[data.offsets[client] : data.offsets[client + 1]]
+        rows = own.take(positions.reshape(-1), mode="clip").astype(np.int64, copy=False)
+        return Examples(data.x, data.y, rows, data.divisor, self._mean, self._deviation, moves, self._fills)

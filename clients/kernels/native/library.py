@@ -1,0 +1,52 @@
+"""Find and load the native library."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from functools import cache
+
+from fedsim.clients.kernels.native import build
+
+VERSION = "1"
+"""How the library and `lowering` round. Any change of a result's bits needs a new version."""
+BUILD_COMMAND = "python -m fedsim.clients.kernels.native.build"
+
+
+@cache
+def _open() -> ctypes.CDLL | str:
+    path = build.FOLDER / build.name_library(build.hash_sources())
+    if not path.exists():
+        if any(build.FOLDER.glob(build.name_library("*"))):
+            return f"the native library is stale, because its sources have changed; run `{BUILD_COMMAND}`"
+        return f"the native library was not built; install a C compiler (GCC or Clang) and run `{BUILD_COMMAND}`"
+    try:
+        library = ctypes.CDLL(str(path))
+        is_supported = library.fedsim_is_supported()
+    except (OSError, AttributeError) as error:
+        return f"the native library cannot be loaded ({error}); run `{BUILD_COMMAND}`"
+    if not is_supported:
+        return f"this processor lacks the AVX2 of the native library; `{BUILD_COMMAND} --portable` builds a slow one"
+    library.fedsim_scratch_size.restype = ctypes.c_int64
+    return library
+
+
+def find_library_problem() -> str | None:
+    """Return why this process cannot use the library, with the remedy, or None if it can."""
+    if os.environ.get("FEDSIM_NATIVE") == "0":
+        return "FEDSIM_NATIVE=0 turns the native library off; unset it"
+    found = _open()
+    return found if isinstance(found, str) else None
+
+
+def describe_library() -> str | None:
+    """Return the library's version, or None if this process cannot use it."""
+    return None if find_library_problem() else VERSION
+
+
+def load_library() -> ctypes.CDLL:
+    """Return the library, which must be usable."""
+    found = _open()
+    if isinstance(found, str):
+        raise RuntimeError(found)
+    return found

@@ -1,0 +1,283 @@
+"""Turn a table of layers into the library's layers: translate each one, fuse neighbors, and choose the algorithms.
+
+Every choice here depends only on shapes, and is part of `library.VERSION`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import accumulate
+from math import prod
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedsim.clients.kernels.native.arrays import LINE, Floats, allocate, round_up
+from fedsim.clients.kernels.native.statistics import Statistics
+from fedsim.clients.kernels.native.structs import LANES, Algorithm, Kind
+from fedsim.clients.kernels.tracing import table as ops
+from fedsim.clients.kernels.tracing.table import Layer, Shape, Table, UnsupportedError
+
+_POOL_2X2 = (2, 2, 2, 2, 0, 0)
+_TAKING_RELU = (Kind.DENSE, Kind.CONVOLUTION, Kind.MAX_POOL, Kind.AVERAGE_POOL, Kind.NORM, Kind.SUM)
+
+
+@dataclass(frozen=True, eq=False)
+class Value:
+    """A tensor between layers. Unless it `is_compact`, its channels are padded to whole vectors."""
+
+    channels: int
+    height: int = 1
+    width: int = 1
+    is_compact: bool = False
+
+    @property
+    def shape(self) -> Shape:
+        return self.channels, self.height, self.width
+
+    @property
+    def pixels(self) -> int:
+        return self.height * self.width
+
+    @property
+    def pixel_stride(self) -> int:
+        return self.channels if self.is_compact else round_up(self.channels, LANES)
+
+    @property
+    def example_stride(self) -> int:
+        if self.pixels > 1:
+            return self.pixels * self.pixel_stride
+        # With an odd number of cache lines, the examples fall into different sets of the cache.
+        return round_up(self.channels, LINE) | LINE
+
+
+@dataclass(eq=False)
+class Node:
+    """One of the library's layers. `weight` and `bias` index the parameters, and `options` are fields of `Layer`."""
+
+    kind: Kind
+    inputs: list[Value]
+    output: Value
+    weight: int | None = None
+    bias: int | None = None
+    options: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def is_relu(self) -> bool:
+        return self.kind == Kind.SUM and len(self.inputs) == 1
+
+
+@dataclass(frozen=True, eq=False)
+class Program:
+    """A module as the library runs it. Its input and its output are flat.
+
+    `sizes` are those of the parameters. `dropouts` has each mask's layer, shape and rate, in the order of the draws.
+    """
+
+    table: Table
+    input: Value
+    nodes: list[Node]
+    sizes: list[int]
+    statistics: Statistics
+    dropouts: list[tuple[Node, Shape, float]]
+
+    @cached_property
+    def offsets(self) -> list[int]:
+        return [0, *accumulate(self.sizes)]
+
+    @cached_property
+    def output_shape(self) -> Shape:
+        return self.table.layers[-1].shape
+
+    @cached_property
+    def batch_norms(self) -> list[Node]:
+        """The layers through which a batch's examples depend on each other."""
+        norms = [node for node in self.nodes if node.kind == Kind.NORM and "groups" not in node.options]
+        return [node for node in norms if node.options["smallest_batch"] < sys.maxsize]
+
+    @cached_property
+    def products(self) -> int:
+        """The multiply-adds of one example's forward pass, by the textbook."""
+        return sum(
+            self.sizes[node.weight] * node.output.pixels * (4 if node.options.get("has_pool") else 1)
+            for node in self.nodes
+            if node.weight is not None
+        )
+
+    def allocate_vector(self, size: int | None = None) -> Floats:
+        """Return an empty flat vector in which the largest parameter is aligned."""
+        largest = self.sizes.index(max(self.sizes))
+        return allocate(self.offsets[-1] if size is None else size, self.offsets[largest])
+
+
+def lower(table: Table, weights: Sequence[Tensor], statistics: Statistics, *, needs_two_examples: bool = False) -> Program:
+    """Return the program of a table, or raise UnsupportedError.
+
+    If the module `needs_two_examples`, a batch of one is normalized with the running statistics.
+    """
+    translator = _Translator(table, weights, statistics, needs_two_examples)
+    for layer in table.layers:
+        translator.values.append(translator.translate(layer))
+    output = translator.flatten(translator.values[-1])
+    nodes = translator.nodes
+    read = {output, *(value for node in nodes for value in node.inputs)}
+    if not nodes or any(node.output not in read for node in nodes):
+        raise UnsupportedError("the model computes a value that its output does not depend on")
+    for rewrite in _swap, _fuse:
+        while _rewrite_one_pair(nodes, rewrite):
+            pass
+    for node in nodes:
+        if node.kind == Kind.CONVOLUTION:
+            _choose_algorithm(node)
+    sizes = [weight.numel() for weight in weights]
+    return Program(table, translator.values[0], nodes, sizes, statistics, translator.dropouts)
+
+
+class _Translator:
+    def __init__(self, table: Table, weights: Sequence[Tensor], statistics: Statistics, needs_two_examples: bool) -> None:
+        self._table = table
+        self._statistics = statistics
+        self._needs_two_examples = needs_two_examples
+        self._unused = {id(weight): index for index, weight in enumerate(weights)}
+        self.values = [Value(prod(table.input_shape))]
+        self.nodes: list[Node] = []
+        self.dropouts: list[tuple[Node, Shape, float]] = []
+
+    def translate(self, layer: Layer) -> Value:
+        op, before = layer.operation, self._table.get_shape(layer.inputs[0])
+        if not prod(layer.shape) or not prod(before):
+            raise UnsupportedError(f"{layer.name} has an empty tensor")
+        match op:
+            case ops.Reshape():
+                return self.values[layer.inputs[0]]
+            case ops.Dense() if len(before) == 1:
+                return self._add(Kind.DENSE, layer, op, before[0])
+            case ops.Convolution():
+                if op.groups != 1 or op.dilation != (1, 1):
+                    raise UnsupportedError(f"{layer.name} has {'groups' if op.groups != 1 else 'dilation'}")
+                window = (*op.weight.shape[2:], *op.stride, *op.padding)
+                return self._add(Kind.CONVOLUTION, layer, op, before[0] * window[0] * window[1], window=window)
+            case ops.Activation(name="relu"):
+                return self._add(Kind.SUM, layer, has_relu=True)
+            case ops.Activation(name="tanh"):
+                return self._add(Kind.TANH, layer)
+            case ops.Add():
+                return self._add(Kind.SUM, layer)
+            case ops.Pool() if len(before) == 3:
+                kind = Kind.MAX_POOL if op.kind == "max" else Kind.AVERAGE_POOL
+                return self._add(kind, layer, window=(*op.size, *op.stride, *op.padding), counts_padding=op.counts_padding)
+            case ops.Subsample():
+                return self._add(Kind.AVERAGE_POOL, layer, window=(1, 1, *op.stride, 0, 0))
+            case ops.PadChannels() if min(op.before, op.after) >= 0:
+                return self._add(Kind.PAD_CHANNELS, layer, first_channel=op.before)
+            case ops.Dropout():
+                output = self._add(Kind.DROPOUT, layer, drops_channels=op.channels)
+                self.dropouts.append((self.nodes[-1], before[:1] if op.channels else before, op.p))
+                return output
+            case ops.GroupNorm():
+                return self._add(Kind.NORM, layer, op, groups=op.groups, eps=op.eps, statistics=-1)
+            case ops.BatchNorm():
+                return self._add_batch_norm(layer, op)
+            case ops.LogSoftmax() if len(before) == 1:
+                return self._add(Kind.LOG_SOFTMAX, layer)
+        raise UnsupportedError(f"the library has no layer for {layer.name}")
+
+    def _add_batch_norm(self, layer: Layer, op: ops.BatchNorm) -> Value:
+        offset, smallest = -1, 0
+        if op.running is not None:
+            if id(op.running[0]) not in self._statistics.offsets:
+                raise UnsupportedError(f"{layer.name} has running statistics only in evaluation")
+            offset = self._statistics.offsets[id(op.running[0])]
+            smallest = 1 + self._needs_two_examples if op.uses_batch else sys.maxsize
+        momentum = -1 if op.momentum is None else op.momentum
+        return self._add(Kind.NORM, layer, op, statistics=offset, smallest_batch=smallest, eps=op.eps, momentum=momentum)
+
+    def _add(self, kind: Kind, layer: Layer, owner: Any = None, fan_in: int = 1, **options: Any) -> Value:
+        inputs = [self._arrange(index, for_convolution=kind == Kind.CONVOLUTION) for index in layer.inputs]
+        node = Node(kind, inputs, Value(*_as_image(layer.shape)), options=options)
+        if owner is not None:
+            node.weight = self._use(layer, owner.weight, node.output.channels * fan_in)
+            node.bias = self._use(layer, owner.bias, node.output.channels)
+        return self._append(node)
+
+    def _append(self, node: Node) -> Value:
+        self.nodes.append(node)
+        return node.output
+
+    def _use(self, layer: Layer, parameter: Tensor | None, size: int) -> int | None:
+        if parameter is None:
+            return None
+        if id(parameter) not in self._unused:
+            raise UnsupportedError(f"{layer.name} has a parameter that is frozen or used twice")
+        if parameter.numel() != size or parameter.dtype != torch.float32:
+            raise UnsupportedError(f"{layer.name} has a parameter that is broadcast or not float32")
+        return self._unused.pop(id(parameter))
+
+    def flatten(self, value: Value) -> Value:
+        return value if value.pixels == 1 else self._append(Node(Kind.TO_FLAT, [value], Value(prod(value.shape))))
+
+    def _arrange(self, index: int, *, for_convolution: bool) -> Value:
+        """Return a value in the layout of its shape. A reshape has left it in that of an earlier one."""
+        value, shape = self.values[index], _as_image(self._table.get_shape(index))
+        if value.shape != shape:
+            value = self.flatten(value)
+        if value.shape == shape:
+            return value
+        is_compact = for_convolution and value is self.values[0] and shape[0] <= LANES // 2
+        return self._append(Node(Kind.TO_IMAGE, [value], Value(*shape, is_compact=is_compact)))
+
+
+def _as_image(shape: Shape) -> tuple[int, int, int]:
+    return prod(shape[:1]), prod(shape[1:2]), prod(shape[2:])
+
+
+def _rewrite_one_pair(nodes: list[Node], rewrite: Callable[[list[Node], Node, Node], bool]) -> bool:
+    """Try `rewrite` on each layer with the only reader of its output, until it changes something."""
+    readers = Counter(value for node in nodes for value in node.inputs)
+    writers = {node.output: node for node in nodes if readers[node.output] == 1}
+    return any(rewrite(nodes, writers[node.inputs[0]], node) for node in nodes if node.inputs[0] in writers)
+
+
+def _swap(nodes: list[Node], first: Node, second: Node) -> bool:
+    """Pool before a function that keeps the order of a channel's entries, and apply a ReLU before dropout."""
+    keeps_order = first.is_relu or first.kind == Kind.TANH or first.options.get("drops_channels")
+    if not ((keeps_order and second.kind == Kind.MAX_POOL) or (first.kind == Kind.DROPOUT and second.is_relu)):
+        return False
+    between = Value(*_as_image(second.output.shape))
+    second.inputs, first.inputs = first.inputs, [between]
+    first.output, second.output = second.output, between
+    i, j = nodes.index(first), nodes.index(second)
+    nodes[i], nodes[j] = second, first
+    return True
+
+
+def _fuse(nodes: list[Node], first: Node, second: Node) -> bool:
+    is_halved = second.output.shape[1:] == (first.output.height // 2, first.output.width // 2)
+    is_pool = second.kind == Kind.MAX_POOL and second.options["window"] == _POOL_2X2 and is_halved
+    if is_pool and first.kind == Kind.CONVOLUTION and "has_pool" not in first.options:
+        first.options["has_pool"] = True
+    elif not (second.is_relu and first.kind in _TAKING_RELU):
+        return False
+    if second.options.get("has_relu"):
+        first.options["has_relu"] = True
+    first.output = second.output
+    nodes.remove(second)
+    return True
+
+
+def _choose_algorithm(node: Node) -> None:
+    x, y, window = node.inputs[0], node.output, node.options["window"]
+    has_pool = node.options.get("has_pool", False)
+    algorithm = Algorithm.DIRECT
+    if window[:4] in ((3, 3, 1, 1), (5, 5, 1, 1)) and min(y.height, y.width) << has_pool >= 3:
+        if x.is_compact and x.channels > 1:
+            algorithm = Algorithm.WINOGRAD_ROWS
+        elif x.channels > LANES // 2:
+            algorithm = Algorithm.WINOGRAD
+    # Listing the winners costs more than it saves if a patch is short.
+    node.options |= {"algorithm": algorithm, "skips_losers": has_pool and x.channels * window[0] * window[1] > 16}

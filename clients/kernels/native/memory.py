@@ -1,0 +1,123 @@
+"""Lay out the memory of a program for a batch size, and describe it to the library."""
+
+from __future__ import annotations
+
+import ctypes
+from collections import defaultdict
+from typing import Any
+
+from fedsim.clients.kernels.native import structs
+from fedsim.clients.kernels.native.arrays import LINE, Floats, allocate, round_up
+from fedsim.clients.kernels.native.library import load_library
+from fedsim.clients.kernels.native.lowering import Program, Value
+from fedsim.clients.kernels.native.structs import Kind
+
+
+class Memory:
+    """The library's layers with their activations and gradients, for up to `capacity` examples.
+
+    A block of memory is used again once nothing reads it. `blocks` holds them all.
+    """
+
+    def __init__(self, program: Program, capacity: int, parameters: ctypes.Array[Any], *, for_training: bool) -> None:
+        self.capacity = capacity
+        self.blocks: list[Floats] = []
+        self._program = program
+        self._free: dict[int, list[Floats]] = defaultdict(list)
+        self.layers = (structs.Layer * len(program.nodes))()
+        for index, node in enumerate(program.nodes):
+            layer = structs.Layer(kind=node.kind, planned_batch=capacity, **node.options)
+            layer.weight = None if node.weight is None else ctypes.addressof(parameters[node.weight])
+            layer.bias = None if node.bias is None else ctypes.addressof(parameters[node.bias])
+            self.layers[index] = layer
+        self._place_values(for_training)
+        if for_training:
+            self._place_gradients()
+        query = structs.Call(layers=ctypes.addressof(self.layers), num_layers=len(self.layers), input=self.input)
+        self.scratch = self._allocate(load_library().fedsim_scratch_size(ctypes.byref(query)))
+
+    def _allocate(self, size: int) -> Floats:
+        # Blocks that start at the same place in a page would compete for the same sets of the cache.
+        skipped = 5 * LINE * len(self.blocks) % 1024
+        block = allocate(skipped + size)[skipped:]
+        # Subnormal leftovers in the padding would be slow.
+        block.fill(0)
+        self.blocks.append(block)
+        return block
+
+    def _take_for(self, value: Value) -> Floats:
+        size = self.capacity * value.example_stride
+        return self._free[size].pop() if self._free[size] else self._allocate(size)
+
+    def _view_output(self, block: Floats) -> Floats:
+        return block.reshape(self.capacity, -1)[:, : self._program.nodes[-1].output.channels]
+
+    def _place_values(self, for_training: bool) -> None:
+        program = self._program
+        blocks = {program.input: self._take_for(program.input)}
+        last_readers = {value: node for node in program.nodes for value in node.inputs}
+        self.input = _describe(program.input, blocks[program.input])
+        needed = _list_saved_values(program) if for_training else set()
+        for node, layer in zip(program.nodes, self.layers, strict=True):
+            blocks[node.output] = self._take_for(node.output)
+            layer.y = _describe(node.output, blocks[node.output])
+            for name, value in zip(("x", "other"), node.inputs, strict=False):
+                setattr(layer, name, _describe(value, blocks[value]))
+            if node.kind == Kind.NORM:
+                layer.saved = self._allocate(2 * self.capacity * node.output.pixel_stride).ctypes.data
+            elif for_training and (node.kind == Kind.MAX_POOL or layer.has_pool):
+                layer.saved = self._take_for(node.output).ctypes.data
+            for value in dict.fromkeys(node.inputs):
+                if last_readers[value] is node and value not in needed:
+                    self._free[len(blocks[value])].append(blocks[value])
+        self.output = self._view_output(blocks[program.nodes[-1].output])
+
+    def _place_gradients(self) -> None:
+        nodes = self._program.nodes
+        trained: set[Value] = set()
+        for node in nodes:
+            if node.weight is not None or node.bias is not None or trained.intersection(node.inputs):
+                trained.add(node.output)
+        totals = {nodes[-1].output: self._take_for(nodes[-1].output)}
+        self.output_gradient = self._view_output(totals[nodes[-1].output])
+        for node, layer in zip(reversed(nodes), reversed(self.layers), strict=True):
+            if node.output not in trained:
+                continue
+            layer.y.gradient = totals[node.output].ctypes.data
+            done = [totals[node.output]]
+            for tensor, value in zip((layer.x, layer.other), node.inputs, strict=False):
+                if value not in trained:
+                    continue
+                own = self._take_for(value)
+                tensor.gradient = own.ctypes.data
+                if totals.setdefault(value, own) is not own:
+                    tensor.total = totals[value].ctypes.data
+                    done.append(own)
+            for block in done:
+                self._free[len(block)].append(block)
+
+
+def _describe(value: Value, block: Floats) -> structs.Tensor:
+    return structs.Tensor(
+        values=block.ctypes.data, height=value.height, width=value.width, channels=value.channels,
+        pixel=value.pixel_stride, example=value.example_stride,
+    )
+
+
+def _list_saved_values(program: Program) -> set[Value]:
+    """Return the values that the backward pass reads."""
+    inputs = {node.inputs[0] for node in program.nodes if node.kind in (Kind.DENSE, Kind.CONVOLUTION, Kind.NORM)}
+    return inputs | {
+        node.output for node in program.nodes if node.kind in (Kind.TANH, Kind.LOG_SOFTMAX) or "has_relu" in node.options
+    }
+
+
+def describe_parameters(program: Program) -> tuple[ctypes.Array[structs.Parameter], int]:
+    """Return the library's table of parameters, and the size of a row of per-example gradients."""
+    parameters = (structs.Parameter * len(program.sizes))()
+    dense = {node.weight: node.output.channels for node in program.nodes if node.kind == Kind.DENSE}
+    column = 0
+    for index, size in enumerate(program.sizes):
+        parameters[index] = structs.Parameter(program.offsets[index], size, column)
+        column += round_up(dense.get(index, size), LINE)
+    return parameters, column | LINE

@@ -1,0 +1,254 @@
+"""Call the library. All calls are made here, after checking what it will read and write."""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from math import prod
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from fedsim.clients.kernels.native import structs
+from fedsim.clients.kernels.native.arrays import Floats, allocate, get_address
+from fedsim.clients.kernels.native.examples import Batch, Examples
+from fedsim.clients.kernels.native.library import load_library
+from fedsim.clients.kernels.native.lowering import Program
+from fedsim.clients.kernels.native.memory import Memory, describe_parameters
+from fedsim.clients.kernels.native.structs import Mode
+
+PASS_EXAMPLES = 256
+"""A larger batch is split, unless its examples depend on each other."""
+_CACHED_FLOATS = 1 << 19
+"""Evaluation and per-example gradients take as many examples at a time as need about this much memory."""
+_CALL_PRODUCTS = 10**9
+"""A call returns after the step that reaches so many products, about 0.1 s, so that Python can handle signals."""
+
+BatchLoss = Callable[[Tensor, Tensor], Tensor]
+
+
+@dataclass(frozen=True)
+class Sgd:
+    """The library's optimizer. `Sgd` in `c/network.h` has the equations."""
+
+    momentum: float = 0.0
+    decay: float = 0.0
+    pull: float = 0.0
+    velocity: Floats | None = None
+    shift: Floats | None = None
+    start: Floats | None = None
+
+
+class Network:
+    """A program with memory for one pass. The memory grows to the largest batch.
+
+    `arrays` keeps alive what `call` points to.
+    """
+
+    def __init__(self, program: Program, *, for_training: bool = True) -> None:
+        self.program = program
+        self.parameters, row_size = describe_parameters(program)
+        self.call = structs.Call(
+            parameters=ctypes.addressof(self.parameters), num_parameters=len(self.parameters), row_size=row_size
+        )
+        self.arrays: dict[str, Any] = {}
+        self.memory: Memory | None = None
+        self.pass_limit = PASS_EXAMPLES
+        if program.batch_norms:
+            self.pass_limit = sys.maxsize
+        elif not for_training:
+            widest = max(node.output.example_stride for node in program.nodes)
+            self.pass_limit = min(66, max(1, _CACHED_FLOATS // widest))
+        self._for_training = for_training
+        self._size = program.offsets[-1]
+        self._restrictions: tuple[Collection[int], Collection[int]] = frozenset(), frozenset()
+        self._dropout_layers = [program.nodes.index(node) for node, _, _ in program.dropouts]
+        self._rows = allocate(0)
+        self._gradient: Floats | None = None
+
+    def load(self, weights: Floats, statistics: Floats, *, updates_statistics: bool = True) -> None:
+        """Use these vectors, without copying them."""
+        self._point(self.call, "weights", weights, self._size)
+        self._point(self.call, "statistics", statistics, self.program.statistics.size)
+        self.call.updates_statistics = updates_statistics
+
+    def restrict(self, frozen: Collection[int] = frozenset(), private: Collection[int] = frozenset()) -> None:
+        """Say which parameters get no gradient, and which no proximal term."""
+        if (frozen, private) == self._restrictions:
+            return
+        for index, parameter in enumerate(self.parameters):
+            parameter.is_frozen = index in frozen
+            parameter.is_private = index in private
+        self._restrictions = frozen, private
+
+    def use_optimizer(self, sgd: Sgd) -> None:
+        struct = self.call.sgd
+        struct.momentum, struct.decay, struct.pull = sgd.momentum, sgd.decay, sgd.pull
+        for name in ("velocity", "shift", "start"):
+            self._point(struct, name, getattr(sgd, name), self._size)
+
+    def draw_masks(self, batch: Batch) -> Batch:
+        """Return a batch with the dropout masks that the module would draw from PyTorch's generator."""
+        if not self.program.dropouts:
+            return batch
+        masks = (functional.dropout(torch.ones(batch.size, *shape), p).numpy() for _, shape, p in self.program.dropouts)
+        return batch._replace(masks=tuple(masks))
+
+    def has_labels(self, examples: Examples) -> bool:
+        """Whether the library can compute the cross-entropy of these examples."""
+        shape = self.program.output_shape
+        return len(shape) == 1 and examples.classes_needed <= shape[0]
+
+    def train(self, examples: Examples, stride: int, sizes: Sequence[int], rates: Sequence[float]) -> float:
+        """Take SGD steps on the cross-entropy, and return the sum of their losses. Step k starts at k * `stride`."""
+        self._check_labels(examples)
+        self._check_size(min(sizes))
+        self._read(Batch(examples, (len(sizes) - 1) * stride, max(sizes)))
+        call, count = self.call, 1 + _CALL_PRODUCTS // (self.program.products * max(sizes) + 10**4)
+        call.stride = stride
+        call.loss = 0.0
+        for first in range(0, len(sizes), count):
+            call.first = first * stride
+            call.steps = min(count, len(sizes) - first)
+            self._point(call, "sizes", np.array(sizes[first : first + count], np.int64), call.steps, np.int64)
+            self._point(call, "rates", np.array(rates[first : first + count], np.float64), call.steps, np.float64)
+            self._run("train")
+        return float(call.loss)
+
+    def take_step(self, batch: Batch, rate: float, loss: BatchLoss | None = None) -> float:
+        """Take one SGD step, and return the loss. By default, that is the mean cross-entropy."""
+        if batch.size <= self.pass_limit:
+            self.call.sgd.rate = rate
+            return self._differentiate([batch], Mode.DESCEND, 1 / batch.size, loss)
+        if self._gradient is None:
+            self._gradient = self.program.allocate_vector()
+        value = self.compute_gradient(batch, self._gradient, loss)
+        self.descend(self._gradient, rate)
+        return value
+
+    def descend(self, gradient: Floats, rate: float) -> None:
+        """Take one SGD step with a given gradient."""
+        self._point(self.call, "gradient", gradient, self._size)
+        self.call.sgd.rate = rate
+        self._run("descend")
+
+    def compute_gradient(self, batch: Batch, gradient: Floats, loss: BatchLoss | None = None) -> float:
+        """Write the gradient of the loss, and return the loss."""
+        self._point(self.call, "gradient", gradient, self._size)
+        return self._differentiate(batch.split(self.pass_limit), Mode.STORE, 1 / batch.size, loss)
+
+    def add_clipped_gradients(self, batch: Batch, total: Floats, bound: float, loss: BatchLoss | None = None) -> float:
+        """Add each example's clipped gradient to `total`. `loss` and the result are sums over the examples."""
+        assert not self.program.batch_norms, "an example has no gradient of its own"
+        count = min(64, max(4, _CACHED_FLOATS // self.call.row_size))
+        if not len(self._rows):
+            self._rows = allocate(count * self.call.row_size)
+        self._point(self.call, "rows", self._rows, count * self.call.row_size)
+        self._point(self.call, "gradient", total, self._size)
+        self.call.bound = bound
+        return self._differentiate(batch.split(count), Mode.PER_EXAMPLE, 1.0, loss)
+
+    def predict(self, batch: Batch) -> Tensor:
+        """Return the outputs of a batch of any size."""
+        return self.forward(*batch.split(self.pass_limit))
+
+    def forward(self, *parts: Batch) -> Tensor:
+        """Return the outputs of some batches. The activations of the last one stay for `backward`."""
+        output = torch.empty(sum(part.size for part in parts), *self.program.output_shape, dtype=torch.float32)
+        rows = output.numpy().reshape(output.shape[0], -1)
+        for part in parts:
+            memory = self._read(part)
+            self._run("forward")
+            rows[: part.size] = memory.output[: part.size]
+            rows = rows[part.size :]
+        return output
+
+    def backward(self, output_gradient: Tensor, gradient: Floats) -> None:
+        """Write the parameters' gradient, given that of the last output of `forward`."""
+        self._point(self.call, "gradient", gradient, self._size)
+        self.call.mode = Mode.STORE
+        self._backward(output_gradient)
+
+    def _backward(self, output_gradient: Tensor) -> None:
+        assert self.memory is not None
+        self.memory.output_gradient[: self.call.batch] = output_gradient.numpy().reshape(self.call.batch, -1)
+        self._run("backward")
+
+    def _differentiate(self, parts: list[Batch], mode: Mode, scale: float, loss: BatchLoss | None) -> float:
+        call, total = self.call, 0.0
+        call.mode = mode
+        call.loss_scale = scale
+        if loss is None:
+            self._check_labels(parts[0].examples)
+        else:
+            output = self.forward(*parts).requires_grad_()
+            with torch.enable_grad():
+                # A custom loss may modify its input.
+                value = loss(output.clone(), parts[0]._replace(size=len(output)).read_targets())
+            errors = torch.autograd.grad(value, output)[0].split(parts[0].size)
+            total = value.item()
+        for index, part in enumerate(parts):
+            if loss is None:
+                self._read(part)
+                self._run("differentiate")
+                total += call.loss
+            else:
+                if len(parts) > 1:
+                    self.forward(part)
+                self._backward(errors[index])
+            if mode == Mode.STORE:
+                call.mode = Mode.ACCUMULATE
+        return total
+
+    def _check_labels(self, examples: Examples) -> None:
+        assert self._for_training
+        if not self.has_labels(examples):
+            raise IndexError(f"the targets are not labels for outputs of shape {self.program.output_shape}")
+
+    def _check_size(self, size: int) -> None:
+        if size < 1:
+            raise ValueError("the batch is empty")
+        for node in self.program.batch_norms if size == 1 else ():
+            if node.output.pixels == 1 and node.options["smallest_batch"] <= 1:
+                raise ValueError("batch normalization needs more than 1 value per channel when training")
+
+    def _read(self, batch: Batch) -> Memory:
+        examples, call = batch.examples, self.call
+        if examples.x.shape[1:] != self.program.table.input_shape:
+            raise ValueError(f"the model takes shape {self.program.table.input_shape}, got {examples.x.shape[1:]}")
+        if not 0 <= batch.first <= len(examples) - batch.size:
+            raise IndexError(f"the batch is outside its {len(examples)} examples")
+        self._check_size(batch.size)
+        memory = self._reserve(batch.size)
+        for index, (_, shape, _), mask in zip(self._dropout_layers, self.program.dropouts, batch.masks, strict=True):
+            memory.layers[index].saved = get_address(mask, batch.size * prod(shape))
+        call.examples = examples.struct
+        call.first, call.batch = batch.first, batch.size
+        self.arrays["batch"] = batch
+        return memory
+
+    def _reserve(self, size: int) -> Memory:
+        if self.memory is None or self.memory.capacity < size:
+            # Free the old memory first. An error or a timeout in the next lines then leaves none.
+            self.memory = None
+            memory = Memory(self.program, size, self.parameters, for_training=self._for_training)
+            self.call.layers = ctypes.addressof(memory.layers)
+            self.call.num_layers = len(memory.layers)
+            self.call.input = memory.input
+            self.call.scratch = memory.scratch.ctypes.data
+            self.memory = memory
+        return self.memory
+
+    def _point(self, struct: ctypes.Structure, name: str, array: Any, size: int, dtype: npt.DTypeLike = np.float32) -> None:
+        setattr(struct, name, get_address(array, size, dtype))
+        self.arrays[name] = array
+
+    def _run(self, function: str) -> None:
+        assert self.call.weights, "no model is loaded"
+        getattr(load_library(), f"fedsim_{function}")(ctypes.byref(self.call))

@@ -1,0 +1,84 @@
+"""The structures of `c/network.h`, which describes their fields."""
+
+# ruff: noqa: D101
+
+from __future__ import annotations
+
+from ctypes import Structure, c_double, c_float, c_int64, c_void_p
+from enum import IntEnum
+from typing import Any
+
+LANES = 8
+
+Kind = IntEnum(
+    "Kind",
+    "DENSE CONVOLUTION MAX_POOL AVERAGE_POOL NORM SUM TANH DROPOUT TO_IMAGE TO_FLAT PAD_CHANNELS LOG_SOFTMAX",
+    start=0,
+)
+Algorithm = IntEnum("Algorithm", "DIRECT WINOGRAD_ROWS WINOGRAD", start=0)
+Mode = IntEnum("Mode", "STORE ACCUMULATE DESCEND PER_EXAMPLE", start=0)
+
+
+def _declare(*groups: tuple[Any, str]) -> list[tuple[str, Any]]:
+    return [(name, kind) for kind, names in groups for name in names.split()]
+
+
+class Tensor(Structure):
+    _fields_ = _declare((c_void_p, "values gradient total"), (c_int64, "height width channels pixel example"))
+
+
+class Parameter(Structure):
+    _fields_ = _declare((c_int64, "offset size column is_frozen is_private"))
+
+
+class Window(Structure):
+    _fields_ = _declare((c_int64, "height width row_stride column_stride top left"))
+
+
+class Layer(Structure):
+    _fields_ = _declare(
+        (c_int64, "kind"),
+        (Tensor, "x other y"),
+        (c_void_p, "weight bias saved"),
+        (c_int64, "has_relu"),
+        (Window, "window"),
+        (c_int64, "algorithm has_pool skips_losers planned_batch groups statistics smallest_batch"),
+        (c_double, "eps momentum"),
+        (c_int64, "counts_padding drops_channels first_channel"),
+    )
+
+
+class Sgd(Structure):
+    _fields_ = _declare((c_void_p, "velocity shift start"), (c_float, "rate momentum decay pull"))
+
+
+class Examples(Structure):
+    _fields_ = _declare(
+        (c_void_p, "x labels rows"),
+        (c_int64, "has_bytes"),
+        (c_double, "divisor"),
+        (c_void_p, "mean deviation"),
+        (c_int64, "height width augmentations"),
+        (c_void_p, "moves fills"),
+    )
+
+
+class Call(Structure):
+    _fields_ = _declare(
+        (c_void_p, "layers parameters"),
+        (c_int64, "num_layers num_parameters"),
+        (Tensor, "input"),
+        (c_void_p, "scratch"),
+        (Examples, "examples"),
+        (c_int64, "first batch"),
+        (c_void_p, "weights statistics"),
+        (c_int64, "updates_statistics mode"),
+        (c_void_p, "gradient"),
+        (Sgd, "sgd"),
+        (c_double, "loss_scale loss"),
+        (c_void_p, "rows"),
+        (c_int64, "row_size"),
+        (c_double, "bound"),
+        (c_int64, "steps stride"),
+        (c_void_p, "sizes rates"),
+    )
