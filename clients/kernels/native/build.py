@@ -21,7 +21,15 @@ from pathlib import Path
 
 FOLDER = Path(__file__).resolve().parent
 SOURCES = FOLDER / "c"
-FLAGS = ("-std=gnu11", "-O3", "-ffp-contract=off", "-fno-math-errno", "-fno-strict-aliasing", "-fPIC", "-fvisibility=hidden")
+FLAGS = (
+    "-std=gnu11",
+    "-O3",
+    "-ffp-contract=off",
+    "-fno-math-errno",
+    "-fno-strict-aliasing",
+    "-fPIC",
+    "-fvisibility=hidden",
+)
 AVX2_FLAGS = ("-mavx2", "-mfma")
 PORTABLE_FLAGS = ("-DFEDSIM_PORTABLE", "-DFEDSIM_SMALL_CODE", "-O2")
 
@@ -89,7 +97,9 @@ def main() -> None:
     try:
         parser.exit(0, f"built {build_library(portable=options.portable)}\n")
     except (BuildError, OSError) as error:
-        parser.exit(2, f"{error}\nThe build needs GCC or Clang, which CC can name, and the right to write to {FOLDER}\n")
+        parser.exit(
+            2, f"{error}\nThe build needs GCC or Clang, which CC can name, and the right to write to {FOLDER}\n"
+        )
 
 
 if __name__ == "__main__":

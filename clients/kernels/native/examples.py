@@ -44,7 +44,12 @@ class Examples:
     def classes_needed(self) -> float:
         """The least number of outputs that the labels can index; infinite if the targets are no such labels."""
         y = self.y
-        if y is None or y.dtype != np.int64 or y.shape != self.x.shape[:1] or not (y.flags.c_contiguous and y.flags.aligned):
+        if (
+            y is None
+            or y.dtype != np.int64
+            or y.shape != self.x.shape[:1]
+            or not (y.flags.c_contiguous and y.flags.aligned)
+        ):
             return np.inf
         # As an unsigned number, a negative label is too large.
         return int(self.targets.view(np.uint64).max(initial=0)) + 1

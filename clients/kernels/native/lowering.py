@@ -115,7 +115,9 @@ class Program:
         return allocate(self.offsets[-1] if size is None else size, self.offsets[largest])
 
 
-def lower(table: Table, weights: Sequence[Tensor], statistics: Statistics, *, needs_two_examples: bool = False) -> Program:
+def lower(
+    table: Table, weights: Sequence[Tensor], statistics: Statistics, *, needs_two_examples: bool = False
+) -> Program:
     """Return the program of a table, or raise UnsupportedError.
 
     If the module `needs_two_examples`, a batch of one is normalized with the running statistics.
@@ -139,7 +141,9 @@ def lower(table: Table, weights: Sequence[Tensor], statistics: Statistics, *, ne
 
 
 class _Translator:
-    def __init__(self, table: Table, weights: Sequence[Tensor], statistics: Statistics, needs_two_examples: bool) -> None:
+    def __init__(
+        self, table: Table, weights: Sequence[Tensor], statistics: Statistics, needs_two_examples: bool
+    ) -> None:
         self._table = table
         self._statistics = statistics
         self._needs_two_examples = needs_two_examples
@@ -170,7 +174,9 @@ class _Translator:
                 return self._add(Kind.SUM, layer)
             case ops.Pool() if len(before) == 3:
                 kind = Kind.MAX_POOL if op.kind == "max" else Kind.AVERAGE_POOL
-                return self._add(kind, layer, window=(*op.size, *op.stride, *op.padding), counts_padding=op.counts_padding)
+                return self._add(
+                    kind, layer, window=(*op.size, *op.stride, *op.padding), counts_padding=op.counts_padding
+                )
             case ops.Subsample():
                 return self._add(Kind.AVERAGE_POOL, layer, window=(1, 1, *op.stride, 0, 0))
             case ops.PadChannels() if min(op.before, op.after) >= 0:
@@ -195,7 +201,9 @@ class _Translator:
             offset = self._statistics.offsets[id(op.running[0])]
             smallest = 1 + self._needs_two_examples if op.uses_batch else sys.maxsize
         momentum = -1 if op.momentum is None else op.momentum
-        return self._add(Kind.NORM, layer, op, statistics=offset, smallest_batch=smallest, eps=op.eps, momentum=momentum)
+        return self._add(
+            Kind.NORM, layer, op, statistics=offset, smallest_batch=smallest, eps=op.eps, momentum=momentum
+        )
 
     def _add(self, kind: Kind, layer: Layer, owner: Any = None, fan_in: int = 1, **options: Any) -> Value:
         inputs = [self._arrange(index, for_convolution=kind == Kind.CONVOLUTION) for index in layer.inputs]

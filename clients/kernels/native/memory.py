@@ -99,8 +99,12 @@ class Memory:
 
 def _describe(value: Value, block: Floats) -> structs.Tensor:
     return structs.Tensor(
-        values=block.ctypes.data, height=value.height, width=value.width, channels=value.channels,
-        pixel=value.pixel_stride, example=value.example_stride,
+        values=block.ctypes.data,
+        height=value.height,
+        width=value.width,
+        channels=value.channels,
+        pixel=value.pixel_stride,
+        example=value.example_stride,
     )
 
 
@@ -108,7 +112,9 @@ def _list_saved_values(program: Program) -> set[Value]:
     """Return the values that the backward pass reads."""
     inputs = {node.inputs[0] for node in program.nodes if node.kind in (Kind.DENSE, Kind.CONVOLUTION, Kind.NORM)}
     return inputs | {
-        node.output for node in program.nodes if node.kind in (Kind.TANH, Kind.LOG_SOFTMAX) or "has_relu" in node.options
+        node.output
+        for node in program.nodes
+        if node.kind in (Kind.TANH, Kind.LOG_SOFTMAX) or "has_relu" in node.options
     }
 
 

@@ -72,11 +72,10 @@ class Network:
         self._rows = allocate(0)
         self._gradient: Floats | None = None
 
-    def load(self, weights: Floats, statistics: Floats, *, updates_statistics: bool = True) -> None:
+    def load(self, weights: Floats, statistics: Floats) -> None:
         """Use these vectors, without copying them."""
         self._point(self.call, "weights", weights, self._size)
         self._point(self.call, "statistics", statistics, self.program.statistics.size)
-        self.call.updates_statistics = updates_statistics
 
     def restrict(self, frozen: Collection[int] = frozenset(), private: Collection[int] = frozenset()) -> None:
         """Say which parameters get no gradient, and which no proximal term."""
@@ -245,7 +244,9 @@ class Network:
             self.memory = memory
         return self.memory
 
-    def _point(self, struct: ctypes.Structure, name: str, array: Any, size: int, dtype: npt.DTypeLike = np.float32) -> None:
+    def _point(
+        self, struct: ctypes.Structure, name: str, array: Any, size: int, dtype: npt.DTypeLike = np.float32
+    ) -> None:
         setattr(struct, name, get_address(array, size, dtype))
         self.arrays[name] = array
 

@@ -72,7 +72,7 @@ class Call(Structure):
         (Examples, "examples"),
         (c_int64, "first batch"),
         (c_void_p, "weights statistics"),
-        (c_int64, "updates_statistics mode"),
+        (c_int64, "mode"),
         (c_void_p, "gradient"),
         (Sgd, "sgd"),
         (c_double, "loss_scale loss"),

@@ -89,7 +89,6 @@ typedef struct {
     Examples examples;
     Index first, batch; /* The range of the examples to read. */
     float *weights, *statistics;
-    Index updates_statistics;
 
     Index mode;
     float *gradient;

@@ -69,8 +69,7 @@ static void find_moments(const Call *call, const Layer *layer, const Range *r) {
         return;
     }
     sum_moments(&layer->x, *r);
-    bool updates = running && call->updates_statistics;
-    if (updates) running[2 * channels]++;
+    if (running) running[2 * channels]++;
     double size = (double)(r->rows * r->group);
     for (Index f = 0; f < channels; f += r->group) {
         double sum = 0, square = 0;
@@ -84,7 +83,7 @@ static void find_moments(const Call *call, const Layer *layer, const Range *r) {
             r->mean[f + i] = (float)mean;
             r->inverse[f + i] = (float)(1 / sqrt(variance + layer->eps));
         }
-        if (!updates) continue;
+        if (!running) continue;
         double share = layer->momentum < 0 ? 1.0 / running[2 * channels] : layer->momentum;
         running[f] = (float)((1 - share) * running[f] + share * mean);
         running[channels + f] = (float)((1 - share) * running[channels + f] + share * variance * size / (size - 1));

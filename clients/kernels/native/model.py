@@ -1,0 +1,186 @@
+"""One client's model as step hooks use it, computed by the native library.
+
+The module itself runs a pass that the library cannot, such as one that a hook differentiates with respect to its input.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from typing import TypeVar
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.autograd import forward_ad
+
+from fedsim.clients.kernels.native.arrays import Floats
+from fedsim.clients.kernels.native.examples import Batch
+from fedsim.clients.kernels.native.network import Network
+from fedsim.clients.kernels.native.passes import Passes
+from fedsim.clients.kernels.native.selection import NativePlan, refuse_if_required
+from fedsim.clients.kernels.step_hooks.lane import LaneInputs, StepHookRunner
+from fedsim.clients.kernels.step_hooks.models import ForwardPass, StepModel, split_into_named_tensors
+from fedsim.clients.kernels.tracing.table import UnsupportedError
+from fedsim.clients.kernels.tracing.tracer import trace_table
+from fedsim.models.modules import random_generators
+from fedsim.models.modules.buffers import evaluation_mode, find_norm_layers_with_running_stats
+from fedsim.models.modules.tied_weights import call_with_parameters
+
+Extra = TypeVar("Extra")
+
+
+class HookedNetworks:
+    """The networks that a kernel keeps for step hooks."""
+
+    def __init__(self, plan: NativePlan, runner: StepHookRunner) -> None:
+        self.plan = plan
+        self.whole = Network(plan.program)
+        self._runner = runner
+        self._tables = {True: plan.program.table}
+        with suppress(UnsupportedError), evaluation_mode([runner.module]):
+            self._tables[False] = trace_table(runner.module, plan.program.table.input_shape)
+        self._passes: dict[tuple[frozenset[str | None], bool], Passes | None] = {}
+
+    def get_passes(self, feature_layers: frozenset[str | None], *, training: bool) -> Passes | None:
+        """Return the passes for a mode, or None if the module must run them."""
+        key = feature_layers, training
+        if key not in self._passes and training in self._tables:
+            try:
+                self._passes[key] = Passes(self.plan, self._runner.module, self._tables[training], feature_layers)
+            except UnsupportedError as error:
+                refuse_if_required(self._runner.work, str(error))
+                self._passes[key] = None
+        return self._passes.get(key)
+
+
+class NativeModel:
+    """A `StepModel` on flat parameters and statistics. `derive_key` gives the seed of the step's random draws."""
+
+    def __init__(self, networks: HookedNetworks, lane: LaneInputs, params: Tensor, statistics: Floats) -> None:
+        self.unused: Collection[int] = ()
+        self.derive_key: Callable[[], int] = int
+        self._plan = networks.plan
+        self._whole = networks.whole
+        self._runner = lane.runner
+        self._params = params
+        self._head: dict[int, Tensor] | None = None
+        self._statistics = statistics
+        self._start_statistics = statistics.copy()
+        methods = lane.batch_hooks + lane.loss_hooks + lane.gradient_hooks
+        readers = [method.hook for method in methods if hasattr(method.hook, "feature_layer") or not method.is_built_in]
+        layers = frozenset(getattr(hook, "feature_layer", None) for hook in readers)
+        self._training = networks.get_passes(layers, training=True)
+        self._frozen = networks.get_passes(layers, training=False)
+        self._is_random = (
+            bool(self._plan.program.dropouts) or lane.runner.loss.is_custom or not all(m.is_built_in for m in methods)
+        )
+
+    def accepts(self, x: Tensor) -> bool:
+        """Whether the library computes what the module would for this input."""
+        if type(x) is not Tensor or x.dtype != torch.float32 or x.layout != torch.strided or x.requires_grad:
+            return False
+        if (
+            torch._C._are_functorch_transforms_active()
+            or forward_ad._current_level >= 0
+            or torch.is_autocast_enabled("cpu")
+        ):
+            return False
+        return x.shape[1:] == self._plan.program.table.input_shape and x.numel() > 0
+
+    def read_params(self) -> Tensor:
+        return self._params.clone()
+
+    def predict(self, x: Tensor) -> ForwardPass:
+        if self._training is None or not self.accepts(x):
+            return self._run_module(x, self._params, self._statistics)
+        head = self._training.copy_head(self._params) if self._head is None else self._head
+        return self._training.run(x, self._params, head, self._statistics)
+
+    def predict_frozen(self, params: Tensor, x: Tensor, buffers: Mapping[str, Tensor]) -> ForwardPass:
+        statistics = self._plan.program.statistics.replace(self._start_statistics, buffers)
+        params = params.detach().float().contiguous()
+        if self._frozen is not None and self.accepts(x):
+            return self._frozen.run(x, params, self._frozen.copy_head(params), statistics)
+        with torch.no_grad(), evaluation_mode([self._runner.module]):
+            return self._run_module(x, params, statistics)
+
+    def _run_module(self, x: Tensor, params: Tensor, statistics: Floats) -> ForwardPass:
+        runner, layout = self._runner, self._plan.program.statistics
+        buffers = layout.to_buffers(statistics)
+        tensors = split_into_named_tensors(runner.layout, params.clone()) | buffers
+        is_single = self._plan.needs_two_examples and x.shape[0] == 1
+        with evaluation_mode(find_norm_layers_with_running_stats(runner.module) if is_single else ()):
+            result = runner.recorder.record(lambda: call_with_parameters(runner.module, tensors, x.clone()))
+        if not torch._C._are_functorch_transforms_active():
+            statistics[:] = layout.replace(statistics, buffers)
+        return result
+
+    def differentiate(self, objective: Callable[[StepModel], tuple[Tensor, Extra]]) -> tuple[Tensor, Extra]:
+        # The head's parameters are leaves of their own, because the gradient of a slice is as long as the model.
+        leaf = self._params.detach().requires_grad_()
+        head = {} if self._training is None else self._training.copy_head(leaf)
+        leaves = [leaf, *(weight.requires_grad_() for weight in head.values())]
+        with self.holding(leaf, head), torch.enable_grad():
+            loss, extra = objective(self)
+        found: list[Tensor | None] = list(torch.autograd.grad(loss, leaves, allow_unused=True))
+        gradient = torch.zeros_like(leaf) if found[0] is None else found[0].contiguous()
+        self.unused = [index for index, part in zip(head, found[1:], strict=True) if part is None]
+        for index, part in zip(head, found[1:], strict=True):
+            if part is not None and self._training is not None:
+                gradient[self._training.head_parts[index]].add_(part.reshape(-1))
+        return gradient, extra
+
+    def sum_clipped_gradients(
+        self, x: Tensor, y: Tensor, bound: float, frozen: Collection[int]
+    ) -> tuple[Tensor, Tensor] | None:
+        """Return the task's mean loss and the sum of its clipped per-example gradients, or None if PyTorch must."""
+        if self._plan.program.batch_norms or not self.accepts(x):
+            return None
+        network, batch = self._whole, Batch.from_tensors(x, y)
+        if self._plan.program.dropouts:
+            # PyTorch's kernel runs such a model on one example after the other.
+            with self.at(None):
+                masks = [network.draw_masks(example).masks for example in batch.split(1)]
+            batch = batch._replace(masks=tuple(map(np.concatenate, zip(*masks, strict=True))))
+        total = torch.zeros_like(self._params)
+        network.load(self._params.numpy(), self._statistics)
+        network.restrict(frozen)
+        is_own = self._plan.has_cross_entropy and network.has_labels(batch.examples)
+        loss = network.add_clipped_gradients(batch, total.numpy(), bound, None if is_own else self._sum_losses)
+        return torch.tensor(loss / batch.size, dtype=torch.float64), total
+
+    def _sum_losses(self, output: Tensor, y: Tensor) -> Tensor:
+        loss = self._runner.loss
+        if not loss.is_custom:
+            return loss.compute_per_example(output, y).sum()
+        # User code might mix a batch's examples.
+        return torch.stack(
+            [loss.compute_batch_mean(output[k : k + 1].clone(), y[k : k + 1]) for k in range(len(y))]
+        ).sum()
+
+    @contextmanager
+    def holding(self, params: Tensor, head: dict[int, Tensor] | None = None) -> Iterator[None]:
+        """Use other parameters inside the block."""
+        before = self._params, self._head
+        self._params, self._head = params, head
+        try:
+            yield
+        finally:
+            self._params, self._head = before
+
+    @contextmanager
+    def at(self, params: Tensor | None) -> Iterator[StepModel]:
+        own = self._statistics
+        self._statistics = own.copy()
+        reseeds = self._is_random and self._runner.is_custom
+        try:
+            with (
+                self.holding(self._params if params is None else params.detach().float().contiguous()),
+                random_generators.restoring_generators() if reseeds else nullcontext(),
+            ):
+                if reseeds:
+                    random_generators.seed_global_generators(self.derive_key())
+                yield self
+        finally:
+            self._statistics = own
