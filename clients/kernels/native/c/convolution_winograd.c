@@ -10,12 +10,12 @@
 #define TRANSFORM(M, N, STEP, READ, WRITE) \
     do { \
         Vec half[MAX_POINTS][MAX_POINTS], in[MAX_POINTS], out[MAX_POINTS]; \
-        _Pragma("GCC unroll 1") FOR (c, M) { \
+        ROLLED (c, M) { \
             UNROLL (r, M) in[r] = READ; \
             STEP; \
             UNROLL (r, N) half[r][c] = out[r]; \
         } \
-        _Pragma("GCC unroll 1") FOR (r, N) { \
+        ROLLED (r, N) { \
             UNROLL (c, M) in[c] = half[r][c]; \
             STEP; \
             UNROLL (c, N) WRITE; \

@@ -18,6 +18,7 @@ typedef int64_t Index;
 #define LANES ((Index)8)
 #define FOR(i, n) for (Index i = 0; i < (n); i++)
 #define FOR_VECTORS(i, n) for (Index i = 0; i < (n); i += LANES)
+#define ROLLED(i, n) _Pragma("GCC unroll 1") FOR (i, n)
 
 /* An INLINE function is a template: its leading arguments are constants, over which UNROLL loops. */
 #ifdef FEDSIM_SMALL_CODE

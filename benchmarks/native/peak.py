@@ -1,0 +1,43 @@
+"""The core's peak float32 rate, and the operations to set against it."""
+
+from __future__ import annotations
+
+import ctypes
+import subprocess
+import tempfile
+import time
+from functools import cache
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+
+from fedsim.clients.kernels.native import build
+from fedsim.models.modules.flops import count_flops
+
+ITERATIONS = 3_000_000
+
+
+@cache
+def _compile() -> ctypes.CDLL:
+    with tempfile.TemporaryDirectory() as folder:
+        source, target = Path(__file__).with_suffix(".c"), Path(folder, "peak.so")
+        subprocess.run(
+            [*build.find_compiler(), "-O3", "-march=native", "-shared", "-fPIC", source, "-o", target], check=True
+        )
+        return ctypes.CDLL(str(target))
+
+
+def measure_peak() -> float:
+    """Return the operations per second of a loop of multiply-adds."""
+    loop = _compile().multiply_and_add
+    began = time.thread_time()
+    loop(ctypes.c_int64(ITERATIONS), (ctypes.c_float * 96)(*[0.5] * 96))
+    return 192 * ITERATIONS / (time.thread_time() - began)
+
+
+def count_operations(module: nn.Module, x: Tensor, trained: int, evaluated: int) -> float:
+    """Return the textbook operations for so many examples like those of the batch `x`."""
+    with torch.random.fork_rng():
+        flops = count_flops(module, x)
+    return (flops.forward + flops.backward) * trained + flops.forward * evaluated

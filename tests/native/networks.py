@@ -1,0 +1,134 @@
+"""Seeded random networks with every layer of the native library, in odd sizes."""
+
+import random
+
+import numpy as np
+import torch
+from torch import nn
+from torch.nn import functional as F  # noqa: N812
+
+from fedsim.clients.kernels.native.examples import Batch
+from fedsim.clients.kernels.native.network import Network
+from fedsim.clients.kernels.native.selection import lower_module
+
+WIDTHS = (1, 2, 3, 5, 6, 8, 12, 16, 20, 24, 35)
+
+
+class Residual(nn.Module):
+    def __init__(self, body, shortcut):
+        super().__init__()
+        self.body, self.shortcut = body, shortcut
+
+    def forward(self, x):
+        out = self.body(x)
+        out += self.shortcut(x)
+        return F.relu(out, inplace=True)
+
+
+class Function(nn.Module):
+    def __init__(self, function):
+        super().__init__()
+        self.function = function
+
+    def forward(self, x):
+        return self.function(x)
+
+
+def draw_norm(r, channels, mixes, flat=False):
+    if mixes and r.random() < 0.6:
+        options = {
+            "affine": r.random() < 0.8,
+            "momentum": r.choice([0.1, 0.3, None]),
+            "track_running_stats": r.random() < 0.8,
+        }
+        return (nn.BatchNorm1d if flat else nn.BatchNorm2d)(channels, eps=1e-2, **options)
+    groups = 1 if flat else r.choice([g for g in (1, 2, 3, 4) if channels % g == 0])
+    return nn.GroupNorm(groups, channels, eps=1e-2, affine=r.random() < 0.8)
+
+
+def draw_pool(r):
+    size = r.choice([2, 3, (2, 3)])
+    options = {"stride": r.choice([None, 1, 2]), "padding": r.choice([0, 1]), "ceil_mode": r.random() < 0.3}
+    others = [
+        nn.AvgPool2d(2),
+        nn.MaxPool2d(size, **options),
+        nn.AvgPool2d(size, **options, count_include_pad=r.random() < 0.5),
+    ]
+    return nn.MaxPool2d(2) if r.random() < 0.6 else r.choice(others)
+
+
+def draw_block(r, channels, mixes):
+    out, bias = r.choice(WIDTHS), r.random() < 0.7
+    if r.random() < 0.25:
+        stride, out, shortcut = r.choice(
+            [
+                (1, channels, nn.Identity()),
+                (2, out, nn.Conv2d(channels, out, 1, 2)),
+                (2, channels + 3, Function(lambda x: F.pad(x[:, :, ::2, ::2], (0, 0, 0, 0, 1, 2)))),
+            ]
+        )
+        body = (
+            nn.Conv2d(channels, out, 3, stride, 1, bias=bias),
+            draw_norm(r, out, mixes),
+            nn.ReLU(),
+            nn.Conv2d(out, out, 3, 1, 1),
+        )
+        return [Residual(nn.Sequential(*body), shortcut)]
+    size, stride = r.choice([3, 3, 3, 5, 5, 1, 2, 7, (2, 5), (4, 1)]), r.choice([1, 1, 1, 1, 2, (1, 3)])
+    after = [r.choice([nn.ReLU(), nn.ReLU(), nn.Tanh()])]
+    after += [draw_pool(r)] * (r.random() < 0.7)
+    after += [r.choice([nn.Dropout(0.2), nn.Dropout2d(0.2)])] * (r.random() < 0.2)
+    r.shuffle(after)
+    norm = [draw_norm(r, out, mixes)] * (r.random() < 0.25)
+    return [nn.Conv2d(channels, out, size, stride, r.choice([0, 1, 2, (3, 0)]), bias=bias), *norm, *after]
+
+
+def draw_network(seed, *, mixes_examples=True):
+    """Return a module in training mode, with a batch for it. The numbers do not depend on the processor."""
+    r, numbers = random.Random(seed), np.random.default_rng(seed)
+    shape = r.choice([1, 1, 2, 3, 3, 3, 4, 7]), r.randint(7, 26), r.randint(7, 26)
+    layers, value = [], torch.zeros(2, *shape)
+    for _ in range(r.choice([0, 1, 2, 2, 3, 3])):
+        block = nn.Sequential(*draw_block(r, value.shape[1], mixes_examples))
+        try:
+            value = block(value)
+        except RuntimeError:  # The image has become too small.
+            break
+        layers.append(block)
+    ends = [nn.Flatten(), Function(lambda x: x.view(x.size(0), -1))] * 2
+    layers.append(
+        r.choice([*ends, Function(lambda x: x.mean((2, 3))), nn.Sequential(nn.AdaptiveAvgPool2d(1), nn.Flatten())])
+    )
+    width, classes = layers[-1](value).shape[1], r.choice([2, 7, 10, 19])
+    for _ in range(r.randint(0, 2)):
+        layers.append(nn.Linear(width, width := r.choice([5, 16, 27, 50]), bias=r.random() < 0.8))
+        layers += [draw_norm(r, width, mixes_examples, flat=True)] * (r.random() < 0.2)
+        layers += [r.choice([nn.ReLU(), nn.Tanh()])] + [nn.Dropout(0.3)] * (r.random() < 0.2)
+    module = nn.Sequential(*layers, nn.Linear(width, classes), *[nn.LogSoftmax(1)] * (r.random() < 0.3))
+
+    def draw(*size):
+        return torch.from_numpy(2 * numbers.random(size, np.float32) - 1)
+
+    for weight in module.parameters():
+        weight.data = draw(*weight.shape) * (2 / np.sqrt(weight[0].numel()) if weight.ndim > 1 else 1)
+    for buffer in module.buffers():
+        buffer.copy_(draw(*buffer.shape).abs() + 0.5 if buffer.ndim else torch.tensor(3))
+    size = r.choice([3, 4, 5, 7, 13])
+    return module, draw(size, *shape), torch.from_numpy(numbers.integers(classes, size=size))
+
+
+def flatten(tensors):
+    return torch.cat([tensor.detach().reshape(-1) for tensor in tensors]).numpy()
+
+
+def open_network(module, x, y=None):
+    """Return a network that holds a copy of the module, and the batch with the masks of seed 0."""
+    network = Network(lower_module(module, tuple(x.shape[1:])), for_training=y is not None)
+    network.load(flatten(module.parameters()), network.program.statistics.read())
+    torch.manual_seed(0)
+    return network, network.draw_masks(Batch.from_tensors(x, y))
+
+
+def compute_gradient(network, batch, loss=None):
+    gradient = np.full_like(network.arrays["weights"], np.nan)
+    return network.compute_gradient(batch, gradient, loss), gradient

@@ -1,0 +1,138 @@
+"""Every build of the library gives the same bits, and the sanitizers find nothing.
+
+The calls of the installed library are recorded, and `replay.c` repeats them. A call is written as its function, its
+blocks of memory, and the pointers among them; the program answers with the blocks after the call.
+"""
+
+import ctypes
+import hashlib
+import platform
+import subprocess
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+import torch
+
+from fedsim.clients.kernels.native import build, library, structs
+from fedsim.clients.kernels.native.examples import Batch, Examples
+from fedsim.clients.kernels.native.network import Network, Sgd
+from tests.native.networks import compute_gradient, draw_network, open_network
+
+FUNCTIONS = ["forward", "backward", "differentiate", "descend", "train"]
+WARNINGS = ["-Wall", "-Wextra", "-Wshadow", "-Wconversion", "-Werror"]
+VECTORS = build.AVX2_FLAGS if platform.machine() == "x86_64" else ()
+SANITIZERS = [
+    "-fsanitize=address,undefined,float-cast-overflow",
+    "-fno-sanitize-recover=all",
+    "-DFEDSIM_SMALL_CODE",
+    "-Og",
+]
+ARM = ["--target=aarch64-linux-gnu", "-Wno-unused-command-line-argument"]
+DIGESTS = {"1": "DIGEST"}
+
+
+def use_every_level(seed):
+    """Return results of one network from inputs that do not depend on the processor."""
+    module, x, y = draw_network(seed)
+    network, _ = open_network(module, x, y)
+    r, size, weights = np.random.default_rng(seed), len(x), network.arrays["weights"]
+    mean, deviation = r.random((2, *x.shape[1:]), np.float32) + 0.5
+    moves = r.integers([-4, -4, 0], [5, 5, 2], (2 * size, 2, 3))
+    images, fills = r.integers(256, size=x.shape, dtype=np.uint8), r.random((2, x.shape[1]), np.float32)
+    examples = Examples(images, y.numpy(), r.integers(size, size=2 * size), 255.0, mean, deviation, moves, fills)
+    masks = tuple(r.integers(3, size=(size, *shape)).astype(np.float32) for _, shape, _ in network.program.dropouts)
+    batch = Batch(examples, size, size, masks)
+    vectors = list(r.random((3, len(weights)), np.float32))[: seed % 4]
+    network.use_optimizer(Sgd(0.9, 0.01, 0.1, *vectors))
+    loss, gradient = compute_gradient(network, batch)
+    network.descend(gradient, 0.01)
+    loss += network.take_step(batch, 0.01) if masks else network.train(examples, size, [size, 2], [0.01, 0.02])
+    network.backward(torch.ones_like(network.forward(batch)), gradient)
+    if not network.program.batch_norms:
+        network.add_clipped_gradients(batch, gradient, 0.5)
+    evaluator, batch = open_network(module.eval(), x)
+    return weights, gradient, network.arrays["statistics"], np.array(loss), evaluator.predict(batch).numpy()
+
+
+def test_other_bits_need_another_version():
+    digest = hashlib.sha256(b"".join(array.tobytes() for seed in range(40) for array in use_every_level(seed)))
+    assert digest.hexdigest()[:16] == DIGESTS[library.VERSION]
+
+
+def list_pointers(struct):
+    for name, kind in struct._fields_:
+        if issubclass(kind, ctypes.Structure):
+            yield from list_pointers(getattr(struct, name))
+        elif kind is ctypes.c_void_p and getattr(struct, name):
+            yield ctypes.addressof(struct) + getattr(type(struct), name).offset, getattr(struct, name)
+
+
+def record_calls(seeds):
+    """Return the input of `replay.c`, and for each call the blocks that it must give."""
+    parts, expected, run = [], [], Network._run
+
+    def write(*numbers):
+        parts.append(np.array(numbers, np.uint64).tobytes())
+
+    def record(network, function):
+        memory, batch = network.memory, network.arrays["batch"]
+        blocks = [np.frombuffer(struct, np.uint8) for struct in (network.call, memory.layers, network.parameters)]
+        arrays = [*memory.blocks, *network.arrays.values(), *vars(batch.examples).values(), *batch.masks]
+        blocks += [array for array in arrays if isinstance(array, np.ndarray) and array.size]
+        spans = [(block.ctypes.data, block.nbytes) for block in blocks]
+
+        def locate(address):
+            return next(((k, address - at) for k, (at, size) in enumerate(spans) if at <= address < at + size), ())
+
+        write(FUNCTIONS.index(function), len(blocks))
+        for block in blocks:
+            write(block.nbytes)
+            parts.append(block.tobytes())
+        pointers = [pair for struct in (network.call, *memory.layers) for pair in list_pointers(struct)]
+        pointers = [(*locate(place), *locate(target)) for place, target in pointers if locate(target)]
+        write(len(pointers), *np.ravel(pointers))
+        run(network, function)
+        expected.append([block.copy() for block in blocks])
+
+    with patch.object(Network, "_run", record):
+        for seed in seeds:
+            use_every_level(seed)
+    return np.uint64(len(expected)).tobytes() + b"".join(parts), expected
+
+
+def full(*values, id):
+    return pytest.param(*values, id=id, marks=pytest.mark.full)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("compiler", "flags", "emulator", "seeds"),
+    [
+        pytest.param("cc", [*VECTORS, *SANITIZERS], [], 20, id="sanitizers"),
+        pytest.param("cc", [*build.PORTABLE_FLAGS, "-O1"], [], 20, id="portable"),
+        full("gcc", [*build.PORTABLE_FLAGS, *SANITIZERS], [], 120, id="portable-sanitizers"),
+        full("gcc", VECTORS, [], 20, id="gcc"),
+        full("clang", VECTORS, [], 60, id="clang"),
+        full("clang", build.PORTABLE_FLAGS, [], 60, id="clang-portable"),
+        full("aarch64-linux-gnu-gcc", ["-static"], ["qemu-aarch64"], 60, id="gcc-neon"),
+        full("clang", [*ARM, "-static"], ["qemu-aarch64"], 60, id="clang-neon"),
+    ],
+)
+def test_another_build_gives_the_same_bits(compiler, flags, emulator, seeds, tmp_path):
+    program = tmp_path / "replay"
+    build.compile_sources([compiler, *build.FLAGS, *WARNINGS, *flags], program, [Path(__file__).with_name("replay.c")])
+    for first in range(0, seeds, 5):
+        calls, expected = record_calls(range(first, first + 5))
+        done = subprocess.run([*emulator, program], input=calls, capture_output=True)
+        assert done.returncode == 0, done.stderr.decode()
+        at = 0
+        for blocks in expected:
+            assert structs.Call.from_buffer_copy(done.stdout, at).loss == structs.Call.from_buffer(blocks[0]).loss
+            for block in blocks:
+                if block.dtype == np.float32:
+                    found = np.frombuffer(done.stdout, np.float32, block.size, at).reshape(block.shape)
+                    # The padding may hold NaN, whose sign depends on the processor.
+                    assert ((found.view(np.int32) == block.view(np.int32)) | (np.isnan(found) & np.isnan(block))).all()
+                at += block.nbytes
