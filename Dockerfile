@@ -33,12 +33,16 @@ RUN case "$VARIANT" in \
 
 # The optional dependencies to install, as named in pyproject.toml.
 ARG EXTRAS=postgres,tensorboard
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml setup.py README.md LICENSE ./
 COPY fedsim fedsim
 COPY strategies strategies
 COPY clients clients
 COPY scenarios scenarios
-RUN pip install -c deploy/constraints.txt ".[$EXTRAS]"
+# The compiler is needed only for the native library. pip would succeed without that, so the next command checks.
+RUN apt-get update -qq && apt-get install -qq -y --no-install-recommends gcc libc6-dev \
+    && pip install -c deploy/constraints.txt ".[$EXTRAS]" \
+    && python -P -m fedsim.clients.kernels.native.build --if-stale \
+    && apt-get purge -qq -y --auto-remove gcc libc6-dev && rm -rf /var/lib/apt/lists/*
 
 # A new volume takes the owner of the folder that it is mounted on. Datasets and model weights go to .cache.
 RUN useradd --create-home --uid 10001 fedsim && install -d -o fedsim -g fedsim /home/fedsim/runs /home/fedsim/.cache

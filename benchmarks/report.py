@@ -52,7 +52,8 @@ def circumstances() -> str:
 def publish(section: str, text: str, should_save: bool) -> None:
     """Print a table with the command and the circumstances that gave it, and optionally save it in a section."""
     arguments = [word for word in sys.argv[1:] if word != "--save"]
-    command = shlex.join(["python", "-m", f"benchmarks.{Path(sys.argv[0]).stem}", *arguments])
+    script = Path(sys.argv[0].removesuffix("__main__.py")).stem
+    command = shlex.join(["python", "-m", f"benchmarks.{script}", *arguments])
     text += f"\n\n`{command}`. {circumstances()}."
     print(text)
     if should_save:

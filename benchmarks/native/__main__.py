@@ -41,7 +41,7 @@ def measure(work: Workload, turns: int, *, with_jax: bool) -> dict[str, str]:
         "Workload": work.title,
         "ms per round": f"{1e3 * np.median(ours):.0f}",
         "Over `torch`": f"{np.median(theirs / ours):.2f}",
-        **{"Over JAX": f"{np.median(seconds / ours):.2f}" for seconds in jax},
+        **({"Over JAX": f"{np.median(jax[0] / ours):.2f}"} if jax else {}),
         "Share of the peak": f"{np.median(ideal / ours):.0%} (`torch`: {np.median(ideal / theirs):.0%})",
         "Memory over `torch`": f"{memory:.2f}",
     }

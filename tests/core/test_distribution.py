@@ -80,7 +80,10 @@ def test_the_metadata_has_the_readme_and_names_no_public_repository(source: Path
     assert not [one for one in map("".join, links) if "github.com" in one]
 
 
-def test_a_wheel_from_the_source_distribution_runs_by_itself(source: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("compiler", ["no-such-compiler", pytest.param("cc", marks=pytest.mark.full)])
+def test_a_wheel_from_the_source_distribution_runs_by_itself(source: Path, tmp_path: Path, compiler, monkeypatch):
+    monkeypatch.setenv("CC", compiler)
+    shutil.rmtree(source / "build", ignore_errors=True)
     with zipfile.ZipFile(build("build_wheel", source, tmp_path)) as file:
         file.extractall(tmp_path / "installed")
         assert list_package_files() - set(file.namelist()) == set()
@@ -91,6 +94,10 @@ def test_a_wheel_from_the_source_distribution_runs_by_itself(source: Path, tmp_p
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith(f"{tmp_path / 'installed' / 'fedsim' / '__init__.py'}\n")
     assert "Run the quickstart scenario" in done.stdout
+    code = "from fedsim.clients.kernels.native.library import describe_library; print(bool(describe_library()))"
+    assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=env, text=True).strip() == str(
+        compiler == "cc"
+    )
     old = [sys.executable, "-c", "from strategies.fedavg import FedAvg; from clients import kernels"]
     done = subprocess.run(old, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=500, check=False)
     assert (done.returncode, done.stderr.count("DeprecationWarning")) == (0, 2), done.stderr

@@ -55,10 +55,10 @@ def replay(image: Path) -> Path:
             place = image / target.lstrip("/") if target.startswith("/") else workdir / target
             for source in sources:
                 copy_from_context(context, source, place / Path(source).name if target.endswith("/") else place)
-        elif arguments.startswith("pip install"):
+        elif installation := re.search(r'pip install [^&]*"\.\[\$EXTRAS\]"', arguments):
             # The dependencies come from the test environment, so the replay downloads nothing.
             offline = ["--no-deps", "--no-index", "--no-build-isolation", "--no-compile", "--target", image / "site"]
-            words = shlex.split(arguments.replace("$EXTRAS", "postgres"))
+            words = shlex.split(installation[0].replace("$EXTRAS", "postgres"))
             run(sys.executable, "-m", *words, *offline, cwd=workdir)
     return workdir
 
@@ -73,6 +73,7 @@ def test_the_files_that_the_dockerfile_copies_install_and_run_the_quickstart(tmp
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(site), *libraries])}
     run(sys.executable, "-S", site / "bin" / "fedsim", *QUICKSTART, cwd=home, env=environment)
     assert_quickstart_learned(home / "runs")
+    assert list(site.rglob("libfedsim-*.so"))
     installed = {path.name for path in (site / "fedsim" / "cards").glob("*.yaml")}
     assert installed == {path.name for path in (ROOT / "scenarios" / "cards").glob("*.yaml")}
 

@@ -1,0 +1,43 @@
+import itertools
+
+import numpy as np
+import pytest
+
+import fedsim
+from tests.native.user_code import SHAPE
+
+
+@pytest.fixture(scope="session")
+def scenario(tmp_path_factory):
+    """Four unequal clients, whose last batches are short, with images that are not square."""
+    rng, path = np.random.default_rng(0), tmp_path_factory.mktemp("native") / "data.npz"
+    x, y = rng.integers(256, size=(60, *SHAPE), dtype=np.uint8), np.arange(60) % 4
+    np.savez(path, x=x[:48], y=y[:48], client=np.repeat(range(4), [17, 13, 12, 6]), x_test=x[48:], y_test=y[48:])
+    normalise = {"mean": [0.4, 0.5, 0.6], "std": [0.2, 0.3, 0.4]}
+    return {
+        "name": "native",
+        "rounds": 2,
+        "data": {
+            "dataset": "npz",
+            "path": str(path),
+            "partition": {"kind": "natural"},
+            "divide_by": 255,
+            "normalise": normalise,
+        },
+        "model": {"name": "tests.native.user_code:Chain"},
+        "client": {"batch_size": 8, "lr": 0.05},
+        "participation": {"kind": "full"},
+        "strategy": {"name": "fedavg"},
+        "engine": {"kind": "serial", "nodes": 2},
+    }
+
+
+@pytest.fixture
+def run(scenario, tmp_path):
+    numbers = itertools.count()
+
+    def start(kernel="native", *, client=(), options=(), **sections):
+        settings = scenario | sections | {"client": scenario["client"] | dict(client) | {"kernel": kernel}}
+        return fedsim.run(settings, **{"out": tmp_path / str(next(numbers))} | dict(options))
+
+    return start

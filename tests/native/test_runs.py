@@ -1,0 +1,154 @@
+"""Whole runs with the native kernel: the choice, the methods, the engines and failures."""
+
+from collections import Counter
+
+import numpy as np
+import pytest
+import torch
+
+from fedsim.clients.kernels.native import memory
+from fedsim.clients.kernels.native.examples import Dataset, Examples
+from fedsim.clients.kernels.native.network import Network, Sgd
+from fedsim.clients.training_timeout import ClientTimeoutError, enforce_deadline
+from fedsim.core import CapacityError, ScenarioError
+from tests.native.networks import open_network
+
+USER = "tests.native.user_code:"
+NORMALIZED = {"model": {"name": USER + "Normalized"}}
+BUILT_IN = {"model": {"name": "cnn", "channels": [5, 9], "dense": [12]}}
+PRIVATE = {"privacy": {"kind": "dp_sgd", "clip": 0.5, "noise": 0.1}}
+HEAVY = {"momentum": 0.9, "weight_decay": 0.1}
+
+
+def hooked(name, **client):
+    return {"client": {"hooks": [USER + name], **client}}
+
+
+# Each method, with the function of the library that must do its work.
+METHODS = {
+    "augment": ("train", BUILT_IN | {"client": {"augment": ["crop", "flip", "crop_mean"], **HEAVY}}),
+    "fedprox": ("train", BUILT_IN | {"strategy": {"name": "fedprox", "proximal_mu": 2.0}}),
+    "scaffold": ("train", NORMALIZED | {"strategy": "scaffold"}),
+    "feddyn": ("train", BUILT_IN | {"strategy": "feddyn"}),
+    "gossip": ("train", BUILT_IN | {"strategy": "gossip", "client": HEAVY}),
+    "fedrep": ("train", BUILT_IN | {"personal": {"method": "fedrep"}, "client": {"proximal_mu": 2.0, **HEAVY}}),
+    "ditto": ("train", BUILT_IN | {"personal": {"method": "ditto"}}),
+    "fedbn": ("train", NORMALIZED | {"personal": {"method": "fedbn"}}),
+    "frozen-buffers": ("train", {"model": NORMALIZED["model"] | {"buffers": "frozen"}}),
+    "dropout": ("differentiate", {"task": {"loss": USER + "negative_log_likelihood"}}),
+    "adam": ("differentiate", {"strategy": "gossip", "client": {"optimizer": "adam", "eps": 0.01, "lr": 0.01}}),
+    "clipping": ("differentiate", {"strategy": "scaffold", "client": {"clip_norm": 0.1, "nesterov": True, **HEAVY}}),
+    "apfl": ("differentiate", {"personal": {"method": "apfl"}}),
+    "dp-sgd": ("differentiate", PRIVATE),
+    "dp-sgd-fedbabu": ("differentiate", PRIVATE | BUILT_IN | {"personal": {"method": "fedbabu"}}),
+    "dp-sgd-loss": ("backward", PRIVATE | {"task": {"loss": USER + "smoothed"}}),
+    "loss": ("backward", {"task": {"loss": USER + "smoothed"}}),
+    "moon": ("backward", NORMALIZED | {"strategy": "moon"}),
+    "fedntd": ("backward", {"strategy": "fedntd"}),
+    "fedsam": ("backward", {"strategy": "fedsam"}),
+    "fedsam-statistics": ("backward", NORMALIZED | {"strategy": "fedsam"}),
+    "two-views": ("backward", hooked("TwoViews")),
+    "feature-penalty": ("backward", hooked("FeaturePenalty")),
+    "input-penalty": ("backward", NORMALIZED | hooked("InputPenalty")),
+    "only-features": ("backward", hooked("OnlyFeatures", **HEAVY)),
+    "only-parameters": ("descend", hooked("OnlyParameters")),
+    "noisy": ("differentiate", hooked("Noisy")),
+    "smaller": ("differentiate", NORMALIZED | hooked("Smaller")),
+    "per-example": ("backward", hooked("MedianGradient")),
+    "on-step": ("differentiate", NORMALIZED | hooked("Extrapolate")),
+}
+
+
+def read_model(result):
+    with np.load(result.folder / "model.npz") as arrays:
+        return np.concatenate([array.ravel() for array in arrays.values()])
+
+
+def read_kernel(result):
+    return result.summary["engine"]["training"].split(",")[0]
+
+
+def assert_runs_agree(ours, theirs):
+    assert ours.status == theirs.status == "completed"
+    np.testing.assert_allclose(read_model(ours), read_model(theirs), atol=2e-6, rtol=1e-5)
+    for name in ("train_loss", "test_loss"):
+        assert ours.final.get(name) == pytest.approx(theirs.final.get(name), rel=1e-5)
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_a_method_runs_in_the_library_and_agrees_with_pytorch(method, run, monkeypatch):
+    (function, settings), calls, call = METHODS[method], Counter(), Network._run
+    monkeypatch.setattr(Network, "_run", lambda network, name: (calls.update([name]), call(network, name)))
+    theirs = run("torch", **settings)
+    assert not calls
+    ours = run("auto", **settings)
+    assert read_kernel(ours) == "native" != read_kernel(theirs)
+    assert calls[function] >= 8
+    assert_runs_agree(ours, theirs)
+
+
+def test_the_library_reads_the_same_batches_as_python(run, monkeypatch):
+    own = run(**METHODS["augment"][1])
+    monkeypatch.setattr(Dataset, "open", lambda *_: None)
+    assert read_model(run(**METHODS["augment"][1])).tobytes() == read_model(own).tobytes()
+
+
+@pytest.mark.parametrize(
+    ("cause", "settings"),
+    [
+        ("GELU", {"model": {"name": USER + "with_gelu"}}),
+        ("groups", {"model": {"name": USER + "with_groups"}}),
+        ("client.accumulate", {"client": {"accumulate": 2}}),
+        ("client.lane", {"client": {"lane": 2}}),
+        ("client.work", {"client": {"work": "zeroth_order"}} | BUILT_IN),
+        ("feature_layer second", hooked("ImageFeaturePenalty")),
+    ],
+)
+def test_native_names_what_it_cannot_run_and_auto_uses_pytorch(cause, settings, run):
+    with pytest.raises(ScenarioError, match=rf"client\.kernel.*{cause}") as caught:
+        run(**settings)
+    assert caught.value.exit_code == 2
+    chosen = run("auto", **settings)
+    assert read_kernel(chosen) != "native"
+    assert read_model(chosen).tobytes() == read_model(run("torch", **settings)).tobytes()
+
+
+def test_a_tiny_model_is_native_only_on_request(run):
+    ours, theirs = run(model={"name": "linear"}), run("auto", model={"name": "linear"})
+    assert (read_kernel(ours), read_kernel(theirs)) == ("native", "stack")
+    assert_runs_agree(ours, theirs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["moon", "adam"])
+def test_hosts_and_a_resumed_run_give_the_same_bits(method, run, quick_hosts):
+    settings = METHODS[method][1] | {"checkpoint": {"every": 1}}
+    expected = read_model(run(**settings)).tobytes()
+    assert read_model(run(**settings, engine={"kind": "processes", "nodes": 2, "hosts": 2})).tobytes() == expected
+    half = run(**settings, rounds=1)
+    assert read_model(run(**settings, options={"out": half.folder, "resume": True})).tobytes() == expected
+
+
+def test_overflow_ends_a_run_as_it_does_in_pytorch(run):
+    def end(kernel):
+        result = run(kernel, client={"lr": 1e30}, **BUILT_IN)
+        return result.status, len(result.rounds)
+
+    assert end("native") == end("torch")
+    assert end("native")[0] != "completed"
+
+
+def test_a_failed_allocation_is_an_error(run, monkeypatch):
+    allocate = memory.allocate
+    monkeypatch.setattr(memory, "allocate", lambda size: allocate(size + (1 << 56)))
+    with pytest.raises(CapacityError):
+        run(**BUILT_IN)
+
+
+@pytest.mark.slow
+def test_a_signal_interrupts_a_client_that_would_train_for_an_hour():
+    x, y, steps = torch.zeros(64, 1000), torch.zeros(64, dtype=torch.int64), 10**6
+    network, _ = open_network(torch.nn.Sequential(torch.nn.Linear(1000, 1000)), x, y)
+    network.use_optimizer(Sgd())
+    with pytest.raises(ClientTimeoutError), enforce_deadline(0.2):
+        network.train(Examples(x.numpy(), y.numpy()), 0, [64] * steps, [0.1] * steps)
