@@ -52,16 +52,29 @@ class TrainingImageAugmenter:
         positions : each image's index within its client's data, (clients, steps, batch).
         black : the value of a black pixel after standardization, (channels, 1, 1). None means 0.
         """
-        steps = np.arange(first_step, first_step + positions.shape[1])[None, :, None]
         flat = x.reshape(positions.size, -1, *x.shape[-2:])
         if black is not None and x.ndim > 6:
             black = black.expand(*x.shape[3:-2], 1, 1).reshape(-1, 1, 1)
         for name in self.names:
-            key = rng.derive_rng_key(self.seed, f"augment.{name}", self.round)
-            # Every augmentation gets two random numbers per image, so that all have the same signature.
-            draws = [rng.draw_uniforms(key, clients[:, None, None], steps, positions, k).reshape(-1) for k in range(2)]
-            flat = AUGMENTATIONS[name](flat, draws, black)
+            flat = AUGMENTATIONS[name](flat, self._draw(name, clients, first_step, positions), black)
         return flat.view(x.shape)
+
+    def list_moves(self, client: int, positions: Integers) -> Integers:
+        """Return what `apply` does to a client's images (steps, batch): down, right and mirrors for each name."""
+        moves = np.zeros((positions.size, len(self.names), 3), np.int64)
+        for index, name in enumerate(self.names):
+            draws = self._draw(name, np.array([client]), 0, positions[None])
+            if name == "flip":
+                moves[:, index, 2] = draws[0] < 0.5
+            else:
+                moves[:, index, :2] = _choose_corners(draws).T - CROP_PADDING
+        return moves
+
+    def _draw(self, name: str, clients: Ids, first_step: int, positions: Integers) -> list[UniformDraws]:
+        key = rng.derive_rng_key(self.seed, f"augment.{name}", self.round)
+        steps = np.arange(first_step, first_step + positions.shape[1])[None, :, None]
+        count = 1 if name == "flip" else 2
+        return [rng.draw_uniforms(key, clients[:, None, None], steps, positions, k).reshape(-1) for k in range(count)]
 
     def move_targets(
         self, y: Tensor, targets: TargetSpec, clients: Ids, first_step: int, positions: Integers
@@ -81,6 +94,10 @@ class TrainingImageAugmenter:
         return moved.movedim((-2, -1), plane).reshape(y.shape).contiguous()
 
 
+def _choose_corners(draws: Sequence[UniformDraws]) -> Integers:
+    return (np.array(draws) * (2 * CROP_PADDING + 1)).astype(np.int64)
+
+
 def random_crop(x: Tensor, draws: Sequence[UniformDraws], black: Tensor | None) -> Tensor:
     """Pad each image with 4 black pixels on every side, and crop it to its original size at a random offset.
 
@@ -88,7 +105,7 @@ def random_crop(x: Tensor, draws: Sequence[UniformDraws], black: Tensor | None) 
     applied before standardization.
     """
     count, channels, height, width = x.shape
-    top, left = ((u * (2 * CROP_PADDING + 1)).astype(np.int64) for u in draws)
+    top, left = _choose_corners(draws)
     padded = x.new_empty((count, channels, height + 2 * CROP_PADDING, width + 2 * CROP_PADDING))
     padded[:] = 0 if black is None else black
     padded[:, :, CROP_PADDING:-CROP_PADDING, CROP_PADDING:-CROP_PADDING] = x

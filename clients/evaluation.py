@@ -7,7 +7,7 @@ process can run a chunk. The results are combined in order, so they do not depen
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial, reduce
@@ -25,6 +25,9 @@ from fedsim.clients.evaluation_batch_size import CONVOLUTION_BATCH_SIZE, choose_
 from fedsim.clients.feature_cache import CachedForward, find_cacheable_backbone
 from fedsim.clients.kernels.convnets.convolution import choose_evaluation_forward_fn
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, copy_to_tensor
+from fedsim.clients.kernels.kernel_selection import has_convolutions
+from fedsim.clients.kernels.native.evaluation import NativeForward
+from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.personal.stacked_prediction import compute_stacked_logits, predicts_as_plain_mlp
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.clients.training import TRIAL_EXAMPLES, Trainer
@@ -160,6 +163,10 @@ class Evaluator:
         if earlier:
             self._rules &= KERNELS_OF_0_3
         self._forward = choose_evaluation_forward_fn(self._module, kernel, self.data.input_shape, rules=self._rules)
+        if kernel == "native":
+            # A module may use other layers in eval mode than in training.
+            with suppress(UnsupportedError):
+                self._forward = NativeForward(self._module, self.data.input_shape)
         self._kernel = kernel
 
     @cached_property
@@ -193,7 +200,10 @@ class Evaluator:
                 row[:, fields.columns["input_ids"]] = x[:1, fields.columns["input_ids"]]
             return choose_batch_size(estimate_activation_bytes_per_example(self._module, row), self._sized_for)
         size = choose_batch_size(measure_memory_per_example(self._module, x), self._sized_for)
-        is_tuned = self._kernel in TUNED_KERNELS and self._rules.tuned_evaluation and self._sized_for == "cpu"
+        is_convolutional = self._kernel in TUNED_KERNELS or (
+            self._kernel == "native" and has_convolutions(self._module)
+        )
+        is_tuned = is_convolutional and self._rules.tuned_evaluation and self._sized_for == "cpu"
         return min(size, CONVOLUTION_BATCH_SIZE) if is_tuned else size
 
     def check_model_and_loss(self) -> None:
@@ -376,7 +386,7 @@ class Evaluator:
             seed = rng.derive_rng_key(self._seed, "evaluate.personal") >> 65  # A scenario's seed also has 63 bits.
             # Frozen weights may be random, so the module needs the run's seed. Release 0.2 used the batch seed.
             model_seed = self._seed if work.rules.sizes_by_memory else seed
-            cached = replace(work, caches_features=True)
+            cached = replace(work, caches_features=True, kernel="native" if self._kernel == "native" else "torch")
             trainer = Trainer(self._config, cached, self.data, model_seed, str(self._device), self._loss)
             self._fine_tuning = work, trainer.with_training_settings(work, seed)
         return self._fine_tuning[1]
@@ -424,7 +434,8 @@ class Evaluator:
         if number not in self._cached_batches:
             rows = slice(number * self.batch_size, (number + 1) * self.batch_size)
             x, y = self._test.x[rows], self._test.y[rows]
-            batch = copy_to_tensor(x, self._device), copy_to_tensor(y, self._device)
+            read = as_readonly_tensor if isinstance(self._forward, NativeForward) else copy_to_tensor
+            batch = read(x, self._device), copy_to_tensor(y, self._device)
             if not self.array_device.has_free_memory(0):  # The batch is already allocated.
                 return batch
             self._cached_batches[number] = batch

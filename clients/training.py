@@ -45,11 +45,14 @@ from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper
 from fedsim.clients.kernels.lanes.stateful import StatefulLaneKernel, StatefulLaneModel, StatefulStepper
 from fedsim.clients.kernels.lanes.stateful_check import choose_stateful_lanes
 from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
+from fedsim.clients.kernels.native import library, selection
+from fedsim.clients.kernels.native.kernel import NativeKernel
 from fedsim.clients.kernels.quadratic import QuadraticHookRunner, QuadraticKernel, QuadraticLoss
 from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
 from fedsim.clients.kernels.step_hooks.models import compute_features
+from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.lane_orders import LaneOrder, TrainedLanes
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.core import (
@@ -186,7 +189,12 @@ class Trainer:
         self._module_check: CustomModelCheckResult | None = None
         self.features: ClientFeatures | None = None
         """The features of a frozen backbone, if clients train on them."""
+        self.library_problem: str | None = None
+        """Why this process lacks the native library, if only that keeps it from training."""
         if custom_work is not None and self._loaded is not None:
+            selection.refuse_if_required(
+                work, f"client.{'work' if work.app is None else 'app'} trains with its own code"
+            )
             self.kernel_choice = KernelChoice(UserTrainingCodeKernel.name, 1, custom_work.describe())
             self._kernel: Kernel = UserTrainingCodeKernel(
                 custom_work.open(self._loaded, data, work, seed), self._create_hook_runner(data, work)
@@ -243,6 +251,11 @@ class Trainer:
         choice = choose_kernel(
             config, self.work, module, shape, device, loss, tokens=self._tokens, module_check=self._module_check
         )
+        if selection.prefers_native(self.work, module, to_lanes=not choice.is_sequential):
+            try:
+                return self._select_native_kernel(sample)
+            except UnsupportedError as error:
+                selection.refuse_if_required(self.work, str(error))
         if self._device.type == "cpu" and not self._tokens:
             choice = choose_convolution_kernel(choice, self.work, module, shape, loss)
         if sample is None or choice.kernel == "quadratic":
@@ -256,6 +269,27 @@ class Trainer:
         return KernelCorrectnessCheck(
             module, loss, self._module_buffers, *sample, self._seed, self._build_kernel
         ).verify_kernel_or_choose_slower(choice)
+
+    def _select_native_kernel(self, sample: tuple[torch.Tensor, torch.Tensor] | None) -> KernelChoice:
+        module, loss, check = self.module, self._loss, self._module_check
+        if self._device.type != "cpu":
+            raise UnsupportedError(f"it runs on a CPU, and the device is {self._device}")
+        if self._tokens:
+            raise UnsupportedError(selection.describe_integer_input(module))
+        if self._config.training_kernel_name in ("quadratic", "sequential"):
+            raise UnsupportedError(f"the library has no layers for the model {self._config.name}")
+        y = None if sample is None else sample[1]
+        needs_two = check is not None and bool(check.running_stats_layers)
+        plan = selection.plan_training(self.work, module, self._data.input_shape, loss, y, needs_two_examples=needs_two)
+        self.library_problem = library.find_library_problem()
+        if self.library_problem is not None:
+            raise UnsupportedError(self.library_problem)
+        choice = KernelChoice("native", 1, f"version {library.VERSION} of the C library", native=plan)
+        if sample is not None and not isinstance(self._config, NormalizedNetwork):
+            trial = KernelCorrectnessCheck(module, loss, self._module_buffers, *sample, self._seed, self._build_kernel)
+            if (mismatch := trial.find_mismatch_with_pytorch(choice)) is not None:
+                raise UnsupportedError(mismatch)
+        return choice
 
     def _look_for_frozen_backbone(self) -> None:
         choice = self.kernel_choice
@@ -280,6 +314,8 @@ class Trainer:
         runner = self._create_hook_runner(data, work)
         if isinstance(data, QuadraticData):
             return QuadraticKernel(data, work, self._seed, runner)
+        if choice.native is not None:
+            return NativeKernel(choice.native, runner, self._module_buffers)
         module, module_check = self.module, self._module_check
         common = (self.layout, data, work, self._seed, self._device)
         norm_layers, unused = (
@@ -527,6 +563,7 @@ class Trainer:
     def _create_plain_trainer(self, work: LocalTrainingConfig) -> Trainer:
         tuned = self.kernel_choice.kernel in TUNED_KERNELS
         work = replace(work, rules=replace(self.work.rules, tuned_convolutions=tuned))
+        work = replace(work, kernel="torch" if self.kernel_choice.native is None else "native")
         if self._device.type == "cuda":  # these lanes must fit into the host's share of the GPU too
             work = replace(work, lane_bytes=self.work.lane_bytes)
         # The exact objective has no gradient noise.

@@ -11,12 +11,12 @@ os.environ.setdefault("NPROC", "1")
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 
 import jax
-from fedsim.clients.kernels.tracing.tracer import trace_table
 from jax import lax
 from jax import numpy as jnp
 from torch import nn
 
 from fedsim.clients.kernels.tracing import table as ops
+from fedsim.clients.kernels.tracing.tracer import trace_table
 
 
 def _run_layer(layer: ops.Layer, weights: dict[int, Any], key: Any, x: Any, other: Any = None) -> Any:

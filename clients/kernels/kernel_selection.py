@@ -17,6 +17,7 @@ from fedsim.clients.kernels.convnets.convnet_tracing import TracedLayerSequence,
 from fedsim.clients.kernels.convnets.convolution import ConvolutionSpeedups, find_convolution_speedups
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult
 from fedsim.clients.kernels.lanes.stateful_layers import LaneLayers
+from fedsim.clients.kernels.native.plan import NativePlan
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.models import Model
@@ -52,6 +53,7 @@ class KernelChoice:
     tuning : the speedups that the `tuned_sequential` kernel applies.
     min_batched_clients : `vmap` leaves fewer clients than this to a plain loop.
     layers : the batch normalization and dropout of a model that trains in lanes on a GPU.
+    native : the model's program, for the `native` kernel.
     """
 
     kernel: str
@@ -62,6 +64,7 @@ class KernelChoice:
     tuning: ConvolutionSpeedups | None = None
     min_batched_clients: int = 1
     layers: LaneLayers | None = None
+    native: NativePlan | None = None
 
     @property
     def updates_buffers(self) -> bool:
@@ -71,7 +74,7 @@ class KernelChoice:
     @property
     def is_sequential(self) -> bool:
         """Whether clients train one at a time."""
-        return self.kernel == "sequential" or (self.kernel in TUNED_KERNELS and self.lane_size == 1)
+        return self.kernel in ("sequential", "native") or (self.kernel in TUNED_KERNELS and self.lane_size == 1)
 
 
 def choose_kernel(

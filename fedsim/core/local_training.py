@@ -71,6 +71,10 @@ class LocalTrainingConfig:
     """
     lane_bytes: Annotated[int, Ge(1)] | None = None
     """Memory budget in bytes for `lane: auto`. The default depends only on the device type."""
+    kernel: Literal["auto", "native", "torch"] = field(default="auto", metadata=ADDED_LATER)
+    """What computes local training and evaluation: `native` is fedsim's C library for CPUs, and `torch` is PyTorch.
+    `auto` takes the library if it can run the model and is faster for its size. The two differ only in rounding.
+    """
     timeout_s: Annotated[float, Gt(0)] | None = None
     """Time limit in seconds for one client's training. A client that exceeds it counts as failed."""
     optimizer: str = field(default="sgd", metadata=ADDED_LATER)
@@ -129,6 +133,8 @@ class LocalTrainingConfig:
     """The choices that set how the run rounds."""
     caches_features: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether clients may train on the cached features of a frozen backbone, because no hook needs their inputs."""
+    feature_layers: tuple[str | None, ...] = field(default=(), repr=False, metadata={"internal": True})
+    """The `feature_layer` of each hook that has one."""
     tolerates_nonfinite: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether NaN and infinity make no client fail, because the run reports epsilon and a failure would reveal data."""
     # These four keywords of release 0.4 only restrict `rules`.

@@ -4,7 +4,13 @@ import numpy as np
 import pytest
 
 import fedsim
+from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from tests.native.user_code import SHAPE
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _one_thread():
+    set_reproducible_numerics()
 
 
 @pytest.fixture(scope="session")

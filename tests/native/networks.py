@@ -9,7 +9,7 @@ from torch.nn import functional as F  # noqa: N812
 
 from fedsim.clients.kernels.native.examples import Batch
 from fedsim.clients.kernels.native.network import Network
-from fedsim.clients.kernels.native.selection import lower_module
+from fedsim.clients.kernels.native.plan import lower_module
 
 WIDTHS = (1, 2, 3, 5, 6, 8, 12, 16, 20, 24, 35)
 
@@ -42,7 +42,9 @@ def draw_norm(r, channels, mixes, flat=False):
             "track_running_stats": r.random() < 0.8,
         }
         return (nn.BatchNorm1d if flat else nn.BatchNorm2d)(channels, eps=1e-2, **options)
-    groups = 1 if flat else r.choice([g for g in (1, 2, 3, 4) if channels % g == 0])
+    if flat:
+        return nn.LayerNorm(channels, eps=1e-2)
+    groups = r.choice([g for g in (1, 2, 3, 4) if channels % g == 0])
     return nn.GroupNorm(groups, channels, eps=1e-2, affine=r.random() < 0.8)
 
 

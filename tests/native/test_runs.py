@@ -60,7 +60,7 @@ METHODS = {
 
 
 def read_model(result):
-    with np.load(result.folder / "model.npz") as arrays:
+    with np.load(result.folder / "params.npz") as arrays:
         return np.concatenate([array.ravel() for array in arrays.values()])
 
 

@@ -7,7 +7,7 @@ from torch import Tensor, nn
 
 from fedsim.clients.kernels.native.examples import Batch
 from fedsim.clients.kernels.native.network import Network
-from fedsim.clients.kernels.native.selection import lower_module
+from fedsim.clients.kernels.native.plan import lower_module
 from fedsim.clients.kernels.tracing.table import Shape
 from fedsim.models.modules.building import list_trainable_parameters
 

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from fedsim.clients.kernels.native import structs
 from fedsim.clients.kernels.native.arrays import Floats, Integers, as_floats, get_address
-from fedsim.core import ClientData
+from fedsim.core import ClientData, TargetSpec
 from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyData
 
@@ -121,7 +121,7 @@ class Dataset:
             return None
         has_black = all(part is None or prod(part.shape[-2:]) == 1 for part in (data.mean, data.std))
         # The library moves no mask with its image.
-        if augment and not (data.x.ndim == 4 and data.y.ndim <= 2 and has_black):
+        if augment and not (data.x.ndim == 4 and TargetSpec.from_data(data).pixel_axes is None and has_black):
             return None
         return cls(data, augment)
 

@@ -25,7 +25,7 @@ from fedsim.clients.kernels.native.arrays import LINE, Floats, as_floats, round_
 from fedsim.clients.kernels.native.examples import Batch, Dataset, Examples
 from fedsim.clients.kernels.native.model import HookedNetworks, NativeModel
 from fedsim.clients.kernels.native.network import BatchLoss, Network, Sgd
-from fedsim.clients.kernels.native.selection import NativePlan
+from fedsim.clients.kernels.native.plan import NativePlan
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.sequential import derive_step_seed
 from fedsim.clients.kernels.stacked_parameters import (

@@ -157,7 +157,7 @@ class _Translator:
         if not prod(layer.shape) or not prod(before):
             raise UnsupportedError(f"{layer.name} has an empty tensor")
         match op:
-            case ops.Reshape():
+            case ops.Reshape() | ops.Dropout(p=0):
                 return self.values[layer.inputs[0]]
             case ops.Dense() if len(before) == 1:
                 return self._add(Kind.DENSE, layer, op, before[0])
@@ -187,6 +187,8 @@ class _Translator:
                 return output
             case ops.GroupNorm():
                 return self._add(Kind.NORM, layer, op, groups=op.groups, eps=op.eps, statistics=-1)
+            case ops.LayerNorm():
+                return self._add(Kind.NORM, layer, op, groups=1, eps=op.eps, statistics=-1)
             case ops.BatchNorm():
                 return self._add_batch_norm(layer, op)
             case ops.LogSoftmax() if len(before) == 1:
@@ -221,7 +223,7 @@ class _Translator:
         if parameter is None:
             return None
         if id(parameter) not in self._unused:
-            raise UnsupportedError(f"{layer.name} has a parameter that is frozen or used twice")
+            raise UnsupportedError(f"{layer.name} has a parameter that is used twice or does not train")
         if parameter.numel() != size or parameter.dtype != torch.float32:
             raise UnsupportedError(f"{layer.name} has a parameter that is broadcast or not float32")
         return self._unused.pop(id(parameter))

@@ -18,9 +18,9 @@ from fedsim.clients.kernels.native.arrays import Floats
 from fedsim.clients.kernels.native.examples import Batch
 from fedsim.clients.kernels.native.network import Network
 from fedsim.clients.kernels.native.passes import Passes
-from fedsim.clients.kernels.native.selection import NativePlan, refuse_if_required
+from fedsim.clients.kernels.native.plan import NativePlan
 from fedsim.clients.kernels.step_hooks.lane import LaneInputs, StepHookRunner
-from fedsim.clients.kernels.step_hooks.models import ForwardPass, StepModel, split_into_named_tensors
+from fedsim.clients.kernels.step_hooks.models import ClippingModel, ForwardPass, StepModel, split_into_named_tensors
 from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.kernels.tracing.tracer import trace_table
 from fedsim.models.modules import random_generators
@@ -48,13 +48,12 @@ class HookedNetworks:
         if key not in self._passes and training in self._tables:
             try:
                 self._passes[key] = Passes(self.plan, self._runner.module, self._tables[training], feature_layers)
-            except UnsupportedError as error:
-                refuse_if_required(self._runner.work, str(error))
+            except UnsupportedError:
                 self._passes[key] = None
         return self._passes.get(key)
 
 
-class NativeModel:
+class NativeModel(ClippingModel):
     """A `StepModel` on flat parameters and statistics. `derive_key` gives the seed of the step's random draws."""
 
     def __init__(self, networks: HookedNetworks, lane: LaneInputs, params: Tensor, statistics: Floats) -> None:
@@ -62,6 +61,7 @@ class NativeModel:
         self.derive_key: Callable[[], int] = int
         self._plan = networks.plan
         self._whole = networks.whole
+        self._lane = lane
         self._runner = lane.runner
         self._params = params
         self._head: dict[int, Tensor] | None = None
@@ -131,11 +131,14 @@ class NativeModel:
                 gradient[self._training.head_parts[index]].add_(part.reshape(-1))
         return gradient, extra
 
-    def sum_clipped_gradients(
-        self, x: Tensor, y: Tensor, bound: float, frozen: Collection[int]
-    ) -> tuple[Tensor, Tensor] | None:
-        """Return the task's mean loss and the sum of its clipped per-example gradients, or None if PyTorch must."""
-        if self._plan.program.batch_norms or not self.accepts(x):
+    def sum_clipped_gradients(self, x: Tensor, y: Tensor, bound: float) -> tuple[Tensor, Tensor] | None:
+        adjustments = self._lane.adjustments
+        if (
+            self._lane.loss_hooks
+            or adjustments.mask is not None
+            or self._plan.program.batch_norms
+            or not self.accepts(x)
+        ):
             return None
         network, batch = self._whole, Batch.from_tensors(x, y)
         if self._plan.program.dropouts:
@@ -145,7 +148,7 @@ class NativeModel:
             batch = batch._replace(masks=tuple(map(np.concatenate, zip(*masks, strict=True))))
         total = torch.zeros_like(self._params)
         network.load(self._params.numpy(), self._statistics)
-        network.restrict(frozen)
+        network.restrict(adjustments.frozen)
         is_own = self._plan.has_cross_entropy and network.has_labels(batch.examples)
         loss = network.add_clipped_gradients(batch, total.numpy(), bound, None if is_own else self._sum_losses)
         return torch.tensor(loss / batch.size, dtype=torch.float64), total

@@ -19,7 +19,7 @@ from fedsim.clients.kernels.native.arrays import Floats
 from fedsim.clients.kernels.native.examples import Batch
 from fedsim.clients.kernels.native.lowering import lower
 from fedsim.clients.kernels.native.network import Network
-from fedsim.clients.kernels.native.selection import NativePlan
+from fedsim.clients.kernels.native.plan import NativePlan
 from fedsim.clients.kernels.step_hooks.models import ForwardPass, is_trained_layer
 from fedsim.clients.kernels.tracing import table as ops
 from fedsim.clients.kernels.tracing.table import Layer, Table, UnsupportedError
@@ -38,7 +38,7 @@ class Passes:
         self, plan: NativePlan, module: nn.Module, table: Table, feature_layers: Collection[str | None]
     ) -> None:
         modules = dict(module.named_modules())
-        finished = sorted(table.submodules, key=lambda name: table.submodules[name][1])
+        finished = table.submodules
         trained = [name for name in finished if is_trained_layer(modules[name])]
         watched = {name for name in feature_layers if name is not None}
         if None in feature_layers and len(trained) > 1 and isinstance(modules[trained[-1]], nn.Linear):

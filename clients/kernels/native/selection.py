@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import torch
 from torch import Tensor, nn
 
-from fedsim.clients.kernels.native.lowering import Program, lower
-from fedsim.clients.kernels.native.statistics import Statistics
-from fedsim.clients.kernels.native.structs import Kind
+from fedsim.clients.kernels.native.passes import Passes
+from fedsim.clients.kernels.native.plan import NativePlan, lower_module
 from fedsim.clients.kernels.tracing.table import LogSoftmax, Shape, UnsupportedError
-from fedsim.clients.kernels.tracing.tracer import trace_table
 from fedsim.core import LocalTrainingConfig, ScenarioError
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.building import list_trainable_parameters
@@ -19,64 +15,60 @@ from fedsim.task import Loss
 from fedsim.task.loss_detection import is_cross_entropy
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
-MIN_PRODUCTS = 20_000
-"""A model with fewer multiply-adds per example trains faster in PyTorch's lanes, which batch many clients."""
+MIN_PARAMETERS = 20_000
+"""A smaller model without convolutions trains faster in PyTorch's lanes, which batch many clients."""
 
 
-@dataclass(frozen=True)
-class NativePlan:
-    """A module's program, whether the loss is the library's own, and whether a batch of one uses running statistics."""
-
-    program: Program
-    has_cross_entropy: bool
-    needs_two_examples: bool
-
-    def is_faster(self, *, than_lanes: bool) -> bool:
-        """Whether the library beats PyTorch's lanes, or else its kernels for one client."""
-        is_convolutional = any(node.kind == Kind.CONVOLUTION for node in self.program.nodes)
-        return not than_lanes or is_convolutional or self.program.products >= MIN_PRODUCTS
-
-
-def lower_module(module: nn.Module, input_shape: Shape, *, needs_two_examples: bool = False) -> Program:
-    """Return the program of a module in its current mode, or raise UnsupportedError."""
-    table = trace_table(module, input_shape)
-    return lower(
-        table, list_trainable_parameters(module), Statistics(module, table), needs_two_examples=needs_two_examples
-    )
+def prefers_native(work: LocalTrainingConfig, module: nn.Module, *, to_lanes: bool) -> bool:
+    """Whether to try the library instead of PyTorch's lanes, or else of its kernels for one client."""
+    if work.kernel != "auto":
+        return work.kernel == "native"
+    weights = list_trainable_parameters(module)
+    is_tiny = sum(map(Tensor.numel, weights)) < MIN_PARAMETERS and all(weight.ndim < 4 for weight in weights)
+    return work.rules.native and work.lane == "auto" and not (is_tiny and to_lanes)
 
 
 def plan_training(
-    module: nn.Module, input_shape: Shape, loss: Loss, y: Tensor | None, *, needs_two_examples: bool
+    work: LocalTrainingConfig,
+    module: nn.Module,
+    shape: Shape,
+    loss: Loss,
+    y: Tensor | None,
+    *,
+    needs_two_examples: bool,
 ) -> NativePlan:
     """Return how the library trains a module, or raise UnsupportedError. A custom loss is tried on the targets `y`."""
-    program = lower_module(module, input_shape, needs_two_examples=needs_two_examples)
+    if work.memory_saving_option is not None:
+        raise UnsupportedError(f"client.{work.memory_saving_option} is set")
+    if work.lane not in ("auto", 1):
+        raise UnsupportedError(f"it trains one client at a time, and client.lane is {work.lane}")
+    if frozen := [name for name, weight in module.named_parameters() if not weight.requires_grad]:
+        raise UnsupportedError(f"the parameter {frozen[0]} is frozen")
+    program = lower_module(module, shape, needs_two_examples=needs_two_examples)
     used = {index for node in program.nodes for index in (node.weight, node.bias)}
-    names = [name for name, weight in module.named_parameters() if weight.requires_grad]
-    if unused := [name for index, name in enumerate(names) if index not in used]:
+    if unused := [name for index, (name, _) in enumerate(module.named_parameters()) if index not in used]:
         raise UnsupportedError(f"the forward pass does not use the parameter {unused[0]}")
     is_own = loss == CrossEntropy()
     if loss.is_custom and y is not None:
+        output = torch.zeros(len(y), *program.output_shape)
         ends_in_log = isinstance(program.table.layers[-1].operation, LogSoftmax)
         with random_generators.restoring_generators():
-            is_own = is_cross_entropy(
-                loss, torch.zeros(len(y), *program.output_shape), y.clone(), of_log_softmax=ends_in_log
-            )
-    return NativePlan(program, is_own, needs_two_examples)
+            is_own = is_cross_entropy(loss, output, y.clone(), of_log_softmax=ends_in_log)
+    plan = NativePlan(program, is_own, needs_two_examples)
+    if work.feature_layers:
+        # This fails if the library cannot give those features.
+        Passes(plan, module, program.table, work.feature_layers)
+    return plan
 
 
-def check_settings(work: LocalTrainingConfig, device: torch.device, *, tokens: bool) -> None:
-    """Raise UnsupportedError if a setting rules the library out."""
-    if device.type != "cpu":
-        raise UnsupportedError(f"it runs on a CPU, and the device is {device}")
-    if work.memory_saving_option is not None:
-        raise UnsupportedError(f"client.{work.memory_saving_option} is set")
-    if work.lane != "auto" and (work.lane > 1 or work.kernel == "auto"):
-        raise UnsupportedError(f"client.lane is {work.lane}")
+def describe_integer_input(module: nn.Module) -> str:
+    """Return why the library cannot run a model of tokens."""
+    layers = (f"{name} ({type(part).__name__})" for name, part in module.named_modules() if part._parameters)
+    return f"the library has no layer for integer inputs, as {next(layers, 'the model')} takes"
 
 
 def refuse_if_required(work: LocalTrainingConfig, reason: str) -> None:
     """Raise ScenarioError if the scenario insists on the native kernel."""
     if work.kernel == "native":
-        raise ScenarioError(
-            f"client.kernel: the native kernel cannot be used: {reason}. With `auto` or `torch`, PyTorch trains"
-        )
+        remedy = "With `auto` or `torch`, PyTorch trains instead"
+        raise ScenarioError(f"client.kernel: the native kernel cannot be used: {reason}. {remedy}")

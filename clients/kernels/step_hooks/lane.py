@@ -79,7 +79,7 @@ class LaneInputs:
         round: int,
     ) -> None:
         self.runner, self.clients = runner, clients
-        self._adjustments, self._params = adjustments, params
+        self.adjustments, self._params = adjustments, params
         self.rounds = adjustments.get_rounds_for_rng_seed(round)
         self.batch_hooks = find_hook_methods(adjustments.step_hooks, "adjust_batch")
         self.loss_hooks = find_hook_methods(adjustments.step_hooks, "adjust_loss")
@@ -123,7 +123,7 @@ class LaneInputs:
 
     def count_earlier_of_class(self, method: HookMethod) -> int:
         """Return how many hooks of the same class come before this one."""
-        earlier = (hook for hook, _ in self._adjustments.step_hooks[: method.index])
+        earlier = (hook for hook, _ in self.adjustments.step_hooks[: method.index])
         return sum(type(h.hook if isinstance(h, PersonalizedHook) else h) is type(method.hook) for h in earlier)
 
     def to_tensor(self, array: Any) -> Tensor:
@@ -166,7 +166,7 @@ class LaneInputs:
     @cached_property
     def fixed_entries(self) -> Tensor | None:
         """(C, d) which parameters do not train, or None if all do."""
-        mask, frozen, layout = self._adjustments.mask, self._adjustments.frozen, self.runner.layout
+        mask, frozen, layout = self.adjustments.mask, self.adjustments.frozen, self.runner.layout
         if mask is None and not frozen:
             return None
         fixed = self._copy_to_device(np.repeat([k in frozen for k in range(len(layout.sizes))], layout.sizes))

@@ -6,6 +6,7 @@ unchanged, and so works inside `torch.func.vmap`.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
@@ -42,7 +43,7 @@ class ForwardPass:
         calls = [call for call in self.calls if self.feature_layer in (None, call[0])]
         if self.feature_layer is None:
             # The factors of an adapter finish after the layer that they adapt.
-            calls = [call for call in calls if "lora_" not in call[0] and _is_trained_layer(call[1])]
+            calls = [call for call in calls if "lora_" not in call[0] and is_trained_layer(call[1])]
             if len(calls) < 2:
                 raise ValueError(f"a model with a single layer has no features; use a deeper model, or {_NAME_A_LAYER}")
             if not isinstance(calls[-1][1], nn.Linear):
@@ -52,7 +53,8 @@ class ForwardPass:
         return calls[-1][2].float()
 
 
-def _is_trained_layer(layer: nn.Module) -> bool:
+def is_trained_layer(layer: nn.Module) -> bool:
+    """Whether a module is a single layer with parameters."""
     return isinstance(layer, nn.Linear) or (bool(layer._parameters) and not layer._modules)
 
 
@@ -68,12 +70,12 @@ class LayerRecorder:
         """Watch the layers with parameters, and those called `names`, inside the block."""
         layers = dict(self._module.named_modules())
         if unknown := [name for name in names if name not in layers]:
-            known = ", ".join([name for name, layer in layers.items() if _is_trained_layer(layer)][-8:])
+            known = ", ".join([name for name, layer in layers.items() if is_trained_layer(layer)][-8:])
             raise ScenarioError(f"feature_layer: the model has no layer {unknown[0]!r}; its last are {known}")
         handles = [
             layer.register_forward_hook(self._make_hook(name))
             for name, layer in layers.items()
-            if (name in names or _is_trained_layer(layer)) and not isinstance(layer, torch.jit.ScriptModule)
+            if (name in names or is_trained_layer(layer)) and not isinstance(layer, torch.jit.ScriptModule)
         ]
         try:
             yield
@@ -125,6 +127,14 @@ class StepModel(Protocol):
 
     def at(self, params: Tensor | None) -> AbstractContextManager[StepModel]:
         """Provide the model at other parameters, for passes that leave no trace."""
+
+
+class ClippingModel(ABC):
+    """A model that clips per-example gradients itself."""
+
+    @abstractmethod
+    def sum_clipped_gradients(self, x: Tensor, y: Tensor, bound: float) -> tuple[Tensor, Tensor] | None:
+        """Return the task's mean loss and the sum of its clipped per-example gradients, or None if it cannot."""
 
 
 @dataclass

@@ -27,6 +27,7 @@ from fedsim.clients.kernels.step_hooks.clipped_gradients import (
 )
 from fedsim.clients.kernels.step_hooks.lane import LaneInputs, Positions
 from fedsim.clients.kernels.step_hooks.models import (
+    ClippingModel,
     ForwardPass,
     FunctionalModel,
     ModuleModel,
@@ -365,6 +366,10 @@ class Step:
         self._get_single_row()
         if not len(self.x):
             return torch.zeros_like(self.params)
+        model = self.get_model()
+        if isinstance(model, ClippingModel) and (found := model.sum_clipped_gradients(self.x, self.y, bound)):
+            self.losses.append(found[0])
+            return found[1]
         total = self._sum_clipped_by_layer(bound)
         return self._sum_clipped_by_example(bound) if total is None else total
 

@@ -14,7 +14,7 @@ from torch.func import functional_call
 def call_with_parameters(module: nn.Module, parameters: Mapping[str, Tensor], x: Tensor) -> Any:
     """Return `module(x)`, computed with the given parameter values instead of the module's own.
 
-    `parameters` uses the names from `module.named_parameters()`. The module is unchanged afterward.
+    `parameters` uses the names of the parameters or buffers. The module is unchanged afterward.
     """
     if isinstance(module, torch.jit.ScriptModule):  # functional_call accepts TorchScript only as a submodule.
         return call_with_parameters(
@@ -22,11 +22,12 @@ def call_with_parameters(module: nn.Module, parameters: Mapping[str, Tensor], x:
         )
     # If a layer is registered under several names, `functional_call` would replace its parameters several times, and
     # then restore the wrong ones. Each parameter is therefore replaced only once.
-    replacements = {id(value): parameters[name] for name, value in module.named_parameters() if name in parameters}
+    tensors = (*module.named_parameters(), *module.named_buffers())
+    replacements = {id(value): parameters[name] for name, value in tensors if name in parameters}
     slots = {
         f"{path}.{key}" if path else key: replacements[id(value)]
         for path, layer in module.named_modules()
-        for key, value in layer._parameters.items()
+        for key, value in (*layer._parameters.items(), *layer._buffers.items())
         if id(value) in replacements
     }
     return functional_call(module, slots, (x,), tie_weights=False)
