@@ -4,6 +4,7 @@
 void multiply_and_add(Index iterations, float *numbers) {
     Vec sums[12], factor = load(numbers);
     UNROLL (i, 12) sums[i] = load(numbers + i * LANES);
-    FOR (k, iterations) UNROLL (i, 12) sums[i] = mad(factor, factor, sums[i]);
+    FOR (k, iterations)
+        UNROLL (i, 12) sums[i] = mad(factor, factor, sums[i]);
     UNROLL (i, 12) store(numbers + i * LANES, sums[i]);
 }

@@ -42,8 +42,8 @@ def scenario(tmp_path_factory):
 def run(scenario, tmp_path):
     numbers = itertools.count()
 
-    def start(kernel="native", *, client=(), options=(), **sections):
+    def start(kernel="native", *, client=(), **sections):
         settings = scenario | sections | {"client": scenario["client"] | dict(client) | {"kernel": kernel}}
-        return fedsim.run(settings, **{"out": tmp_path / str(next(numbers))} | dict(options))
+        return fedsim.run(settings, out=tmp_path / str(next(numbers)))
 
     return start

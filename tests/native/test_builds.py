@@ -30,7 +30,7 @@ SANITIZERS = [
     "-Og",
 ]
 ARM = ["--target=aarch64-linux-gnu", "-Wno-unused-command-line-argument"]
-DIGESTS = {"1": "DIGEST"}
+DIGESTS = {"1": "7a5221dbd3e07659"}
 
 
 def use_every_level(seed):

@@ -3,14 +3,17 @@
 from collections import Counter
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 
+import fedsim
 from fedsim.clients.kernels.native import memory
 from fedsim.clients.kernels.native.examples import Dataset, Examples
 from fedsim.clients.kernels.native.network import Network, Sgd
 from fedsim.clients.training_timeout import ClientTimeoutError, enforce_deadline
 from fedsim.core import CapacityError, ScenarioError
+from fedsim.core.errors import NonFiniteError
 from tests.native.networks import open_network
 
 USER = "tests.native.user_code:"
@@ -51,7 +54,7 @@ METHODS = {
     "feature-penalty": ("backward", hooked("FeaturePenalty")),
     "input-penalty": ("backward", NORMALIZED | hooked("InputPenalty")),
     "only-features": ("backward", hooked("OnlyFeatures", **HEAVY)),
-    "only-parameters": ("descend", hooked("OnlyParameters")),
+    "only-parameters": ("forward", hooked("OnlyParameters")),
     "noisy": ("differentiate", hooked("Noisy")),
     "smaller": ("differentiate", NORMALIZED | hooked("Smaller")),
     "per-example": ("backward", hooked("MedianGradient")),
@@ -71,8 +74,8 @@ def read_kernel(result):
 def assert_runs_agree(ours, theirs):
     assert ours.status == theirs.status == "completed"
     np.testing.assert_allclose(read_model(ours), read_model(theirs), atol=2e-6, rtol=1e-5)
-    for name in ("train_loss", "test_loss"):
-        assert ours.final.get(name) == pytest.approx(theirs.final.get(name), rel=1e-5)
+    losses = [pd.read_csv(result.folder / "rounds.csv")[["train_loss", "test_loss"]] for result in (ours, theirs)]
+    np.testing.assert_allclose(*losses, rtol=1e-5)
 
 
 @pytest.mark.parametrize("method", METHODS)
@@ -126,16 +129,13 @@ def test_hosts_and_a_resumed_run_give_the_same_bits(method, run, quick_hosts):
     expected = read_model(run(**settings)).tobytes()
     assert read_model(run(**settings, engine={"kind": "processes", "nodes": 2, "hosts": 2})).tobytes() == expected
     half = run(**settings, rounds=1)
-    assert read_model(run(**settings, options={"out": half.folder, "resume": True})).tobytes() == expected
+    assert read_model(fedsim.resume(half.folder, rounds=2)).tobytes() == expected
 
 
-def test_overflow_ends_a_run_as_it_does_in_pytorch(run):
-    def end(kernel):
-        result = run(kernel, client={"lr": 1e30}, **BUILT_IN)
-        return result.status, len(result.rounds)
-
-    assert end("native") == end("torch")
-    assert end("native")[0] != "completed"
+@pytest.mark.parametrize("kernel", ["native", "torch"])
+def test_overflow_ends_a_run_in_the_same_way(run, kernel):
+    with pytest.raises(NonFiniteError, match="round 1, client 0"):
+        run(kernel, client={"lr": 1e30}, **BUILT_IN)
 
 
 def test_a_failed_allocation_is_an_error(run, monkeypatch):

@@ -1,4 +1,6 @@
-"""Compile the native library. Installation does this; after a change of the sources, run
+"""Compile the native library.
+
+Installation does this. After a change of the sources, run:
 
     python -m fedsim.clients.kernels.native.build [--portable]
 

@@ -23,6 +23,7 @@ from fedsim.clients.evaluation_batch_size import DEFAULT_BATCH_SIZE
 from fedsim.clients.gossip.node import GossipNode
 from fedsim.clients.gossip.state import GossipSettings
 from fedsim.clients.hooks import assemble_hooks
+from fedsim.clients.kernels.native.selection import refuse_if_required
 from fedsim.clients.node import Node
 from fedsim.clients.personal.trainer import create_trainer
 from fedsim.clients.store import ClientStateLayout
@@ -415,7 +416,13 @@ class Experiment:
         has_step_hooks = poisons or any(overrides(hook, *STEP_METHODS) for hook in list_client_hooks(self.scenario))
         privacy = self.scenario.effective_privacy
         has_epsilon = privacy is not None and privacy.delta is not None
-        return replace(self.scenario.client, caches_features=not has_step_hooks, tolerates_nonfinite=has_epsilon)
+        work = replace(self.scenario.client, caches_features=not has_step_hooks, tolerates_nonfinite=has_epsilon)
+        if self.device != "cpu":
+            # The main process builds its trainer on the CPU, which must choose as the hosts do.
+            refuse_if_required(work, f"it runs on a CPU, and engine.device is {self.device}")
+            return replace(work, kernel="torch")
+        layers = tuple(hook.feature_layer for hook in self.client_hooks if hasattr(hook, "feature_layer"))
+        return replace(work, feature_layers=layers)
 
     @cached_property
     def custom_local_training(self) -> CustomTrainingFactory | None:

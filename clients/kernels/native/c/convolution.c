@@ -10,7 +10,11 @@ static void *reserve(Plan *plan, float *scratch, Index floats) {
 
 static Plan measure(const Layer *layer) {
     const Window *k = &layer->window;
-    Plan p = {.layer = layer, .channels = layer->x.channels, .filters = layer->y.channels, .in = layer->x.pixel, .out = layer->y.pixel};
+    Plan p = {.layer = layer,
+              .channels = layer->x.channels,
+              .filters = layer->y.channels,
+              .in = layer->x.pixel,
+              .out = layer->y.pixel};
     p.area = k->height * k->width;
     p.taps = p.channels * p.area;
     p.run = round_up(k->width * p.in, LANES);
@@ -59,14 +63,26 @@ static Plan make_plan(const Layer *layer, float *scratch) {
     return p;
 }
 
-Index convolution_scratch_size(const Layer *layer) { return make_plan(layer, NULL).size; }
+static Layer make_direct(Layer layer) {
+    layer.algorithm = DIRECT;
+    return layer;
+}
+
+Index convolution_scratch_size(const Layer *layer) {
+    const Layer direct = make_direct(*layer);
+    return most(make_plan(layer, NULL).size, make_plan(&direct, NULL).size);
+}
 
 static Plan begin(const Call *call, const Layer *layer) {
     Plan p = make_plan(layer, call->scratch);
     const Window k = layer->window;
     Index *tap = p.tap_offsets, *pixel = p.pixel_offsets;
-    FOR (i, p.channels) FOR (r, k.height) FOR (c, k.width) *tap++ = r * p.x_row + c * p.in + i;
-    FOR (n, p.group) FOR (r, p.height) FOR (c, p.width) *pixel++ = n * p.x_image + r * k.row_stride * p.x_row + c * k.column_stride * p.in;
+    FOR (i, p.channels)
+        FOR (r, k.height)
+            FOR (c, k.width) *tap++ = r * p.x_row + c * p.in + i;
+    FOR (n, p.group)
+        FOR (r, p.height)
+            FOR (c, p.width) *pixel++ = n * p.x_image + r * k.row_stride * p.x_row + c * k.column_stride * p.in;
     clear(p.x, p.group * p.x_image + LANES);
     return p;
 }
@@ -88,33 +104,46 @@ INLINE void copy_row(float *to, const float *from, Index length) {
 static void pad_images(const Plan *p, Index first, Index count) {
     const Tensor *x = &p->layer->x;
     Index length = x->width * x->pixel;
-    FOR (n, count) FOR (r, x->height) copy_row(p->x + locate_row(p, n, r), values_of(x, first + n) + r * length, length);
+    FOR (n, count)
+        FOR (r, x->height) copy_row(p->x + locate_row(p, n, r), values_of(x, first + n) + r * length, length);
 }
 
 static void crop_gradients(const Plan *p, Index first, Index count) {
     const Tensor *x = &p->layer->x;
     Index length = x->width * x->pixel;
-    FOR (n, count) FOR (r, x->height) copy_row(gradient_of(x, first + n) + r * length, p->dx + locate_row(p, n, r), length);
+    FOR (n, count)
+        FOR (r, x->height) copy_row(gradient_of(x, first + n) + r * length, p->dx + locate_row(p, n, r), length);
 }
 
 void finish_band(const Plan *plan, Index n, Index top) {
     const Layer layer = *plan->layer;
     Index out = plan->out, row = plan->z_row, rows = least(TILE, plan->height - top);
-    for (Index r = 0; r < rows; r += 1 + layer.has_pool) FOR_VECTORS (f, out) {
-        Vec bias = load(plan->bias + f);
-        const float *z = plan->z + r * row + f;
-        Index at = n * layer.y.example + ((top + r) >> layer.has_pool) * layer.y.width * out + f;
-        for (Index c = 0; c < layer.y.width * out; c += out) {
-            const float *a = z + (c << layer.has_pool);
-            if (layer.has_pool)
-                finish_window(&layer, at + c, bias, load(a), load(a + out), load(a + row), load(a + row + out));
-            else
-                finish_pixel(&layer, at + c, add(load(a), bias));
+    for (Index r = 0; r < rows; r += 1 + layer.has_pool)
+        FOR_VECTORS (f, out) {
+            Vec bias = load(plan->bias + f);
+            const float *z = plan->z + r * row + f;
+            Index at = n * layer.y.example + ((top + r) >> layer.has_pool) * layer.y.width * out + f;
+            for (Index c = 0; c < layer.y.width * out; c += out) {
+                const float *a = z + (c << layer.has_pool);
+                if (layer.has_pool)
+                    finish_window(&layer, at + c, bias, load(a), load(a + out), load(a + row), load(a + row + out));
+                else finish_pixel(&layer, at + c, add(load(a), bias));
+            }
         }
-    }
+}
+
+static bool has_zero_bias(const Call *call, const Layer *layer) {
+    if (!layer->bias) return false;
+    FOR (f, layer->bias->size)
+        if (call->weights[layer->bias->offset + f] != 0) return false;
+    return true;
 }
 
 void convolution_forward(const Call *call, const Layer *layer) {
+    /* Until a bias has left zero, a blank patch must give exactly 0, at which a ReLU passes no gradient. Winograd's
+     * algorithm would leave rounding noise there. */
+    const Layer direct = make_direct(*layer);
+    if (has_zero_bias(call, layer)) layer = &direct;
     const Plan p = begin(call, layer);
     transpose(p.filters, p.taps, call->weights + layer->weight->offset, p.taps, p.w, p.out, true);
     FOR_VECTORS (f, p.out) store(p.bias + f, load_parameter(call, layer->bias, f, 0));
@@ -128,12 +157,13 @@ void convolution_forward(const Call *call, const Layer *layer) {
 
 static void add_bias_gradient(const Plan *p, Index n) {
     const Tensor y = p->layer->y;
-    FOR (r, y.height) FOR_VECTORS (f, y.pixel) {
-        const float *dy = gradient_of(&y, n) + r * y.width * y.pixel + f;
-        Vec sum = zero();
-        FOR (c, y.width) sum = add(sum, load(dy + c * y.pixel));
-        add_to(p->bias + f, sum);
-    }
+    FOR (r, y.height)
+        FOR_VECTORS (f, y.pixel) {
+            const float *dy = gradient_of(&y, n) + r * y.width * y.pixel + f;
+            Vec sum = zero();
+            FOR (c, y.width) sum = add(sum, load(dy + c * y.pixel));
+            add_to(p->bias + f, sum);
+        }
 }
 
 /* Return the gradient of a group's z, given that of y. */
@@ -142,19 +172,23 @@ static const float *unpool(const Plan *p, Index first, Index count) {
     const Tensor y = layer->y;
     Index length = y.width * y.pixel, z_row = p->z_row;
     if (!layer->has_pool && count_floats(&y) == p->z_image && y.example == p->z_image) return gradient_of(&y, first);
-    FOR (n, count) FOR (r, y.height) {
-        Index at = (first + n) * y.example + r * length;
-        float *dz = p->z + n * p->z_image + (r << layer->has_pool) * z_row;
-        if (!layer->has_pool) {
-            copy_row(dz, y.gradient + at, length);
-            continue;
+    FOR (n, count)
+        FOR (r, y.height) {
+            Index at = (first + n) * y.example + r * length;
+            float *dz = p->z + n * p->z_image + (r << layer->has_pool) * z_row;
+            if (!layer->has_pool) {
+                copy_row(dz, y.gradient + at, length);
+                continue;
+            }
+            const float *winners = layer->saved + at;
+            for (Index c = 0; c < length; c += y.pixel)
+                FOR_VECTORS (f, y.pixel) {
+                    Vec dy = load(y.gradient + at + c + f), winner = load(winners + c + f);
+                    UNROLL (q, 4)
+                        store(dz + q / 2 * z_row + q % 2 * y.pixel + 2 * c + f,
+                              unless(differs(winner, splat((float)q)), dy));
+                }
         }
-        const float *winners = layer->saved + at;
-        for (Index c = 0; c < length; c += y.pixel) FOR_VECTORS (f, y.pixel) {
-            Vec dy = load(y.gradient + at + c + f), winner = load(winners + c + f);
-            UNROLL (q, 4) store(dz + q / 2 * z_row + q % 2 * y.pixel + 2 * c + f, unless(differs(winner, splat((float)q)), dy));
-        }
-    }
     return p->z;
 }
 
@@ -166,10 +200,14 @@ static void deliver_gradients(const Call *call, const Plan *p, Index n) {
     if (!layer->skips_losers) {
         transpose(p->taps, p->filters, p->dw, p->out, p->flat, p->taps, false);
     } else if (p->in % LANES == 0) {
-        FOR (f, p->filters) transpose(p->area, p->channels, p->dw + f * p->area * p->in, p->in, p->flat + f * p->taps, p->area, false);
+        FOR (f, p->filters)
+            transpose(p->area, p->channels, p->dw + f * p->area * p->in, p->in, p->flat + f * p->taps, p->area, false);
     } else {
         float *to = p->flat;
-        FOR (f, p->filters) FOR (i, p->channels) FOR (r, k.height) FOR (c, k.width) *to++ = p->dw[(f * k.height + r) * p->run + c * p->in + i];
+        FOR (f, p->filters)
+            FOR (i, p->channels)
+                FOR (r, k.height)
+                    FOR (c, k.width) *to++ = p->dw[(f * k.height + r) * p->run + c * p->in + i];
     }
     deliver(call, layer->weight, n, p->flat);
 }

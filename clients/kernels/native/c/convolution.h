@@ -29,12 +29,15 @@ typedef struct {
     float *patches;      /* [PATCHES][area][in] */
     float *terms;        /* The gradients of one filter's winners, */
     Index *term_offsets; /* and where their patches start. */
-    Index *tap_offsets, *pixel_offsets; /* Tap t of pixel p of a group's z reads x[pixel_offsets[p] + tap_offsets[t]]. */
+    Index *tap_offsets,
+        *pixel_offsets; /* Tap t of pixel p of a group's z reads x[pixel_offsets[p] + tap_offsets[t]]. */
     Index u_plane, v_plane, m_plane, size;
 } Plan;
 
 /* Apply the ReLU to one vector of z + bias, and store it at `at` in y. */
-INLINE void finish_pixel(const Layer *layer, Index at, Vec z) { store(layer->y.values + at, layer->has_relu ? relu(z) : z); }
+INLINE void finish_pixel(const Layer *layer, Index at, Vec z) {
+    store(layer->y.values + at, layer->has_relu ? relu(z) : z);
+}
 
 /* The same for the largest of four. As in PyTorch, the first wins a tie, and NaN is passed on. */
 INLINE void finish_window(const Layer *layer, Index at, Vec bias, Vec a, Vec b, Vec c, Vec d) {

@@ -8,22 +8,27 @@ enum { MAX_SUMS = 12 };
 INLINE void add_terms(Index rows, Index vectors, const Plan *p, Index count, const float *x, float *dw) {
     Vec sum[MAX_SUMS];
     Index run = p->run;
-    UNROLL (r, rows) UNROLL (v, vectors) sum[r * vectors + v] = zero();
+    UNROLL (r, rows)
+        UNROLL (v, vectors) sum[r * vectors + v] = zero();
     Index t = 0;
     do {
         const float *patch = x + p->term_offsets[t];
         Vec g = splat(p->terms[t]);
-        UNROLL (r, rows) UNROLL (v, vectors) sum[r * vectors + v] = mad(g, load(patch + r * p->x_row + v * LANES), sum[r * vectors + v]);
+        UNROLL (r, rows)
+            UNROLL (v, vectors)
+                sum[r * vectors + v] = mad(g, load(patch + r * p->x_row + v * LANES), sum[r * vectors + v]);
     } while (++t < count);
-    UNROLL (r, rows) UNROLL (v, vectors) add_to(dw + r * run + v * LANES, sum[r * vectors + v]);
+    UNROLL (r, rows)
+        UNROLL (v, vectors) add_to(dw + r * run + v * LANES, sum[r * vectors + v]);
 }
 
 __attribute__((noinline)) static void add_patches(const Plan *p, Index count, const float *x, float *dw) {
     Index height = p->layer->window.height, length = p->run / LANES, parts = divide_up(length, MAX_SUMS);
     Index widest = divide_up(length, parts), tallest = least(5, MAX_SUMS / widest);
-    for (Index r = 0; r < height; r += tallest) for (Index v = 0; v < length; v += widest) {
-        const float *from = x + r * p->x_row + v * LANES;
-        float *to = dw + r * p->run + v * LANES;
+    for (Index r = 0; r < height; r += tallest)
+        for (Index v = 0; v < length; v += widest) {
+            const float *from = x + r * p->x_row + v * LANES;
+            float *to = dw + r * p->run + v * LANES;
         // clang-format off
 #define SHAPE(R, V) case (R) * 16 + (V): add_terms(R, V, p, count, from, to); break;
         switch (least(tallest, height - r) * 16 + least(widest, length - v)) {
@@ -33,8 +38,8 @@ __attribute__((noinline)) static void add_patches(const Plan *p, Index count, co
             SHAPE(3, 1) SHAPE(3, 2) SHAPE(3, 3) SHAPE(3, 4)
             SHAPE(4, 1) SHAPE(4, 2) SHAPE(4, 3) SHAPE(5, 1) SHAPE(5, 2)
         }
-        // clang-format on
-    }
+            // clang-format on
+        }
 }
 
 /* List the winners of one filter that have a gradient, without a branch that could be mispredicted. */
@@ -45,14 +50,15 @@ __attribute__((noinline)) static Index list_terms(const Plan *p, Index n, Index 
     const Index corners[4] = {0, right, down, down + right};
     float *terms = p->terms;
     Index *offsets = p->term_offsets;
-    FOR (r, y.height) FOR (c, y.width) {
-        uint32_t g;
-        memcpy(&g, dy + at, sizeof g);
-        memcpy(terms + count, &g, sizeof g);
-        offsets[count] = 2 * (r * down + c * right) + corners[(Index)winners[at]];
-        count += g != 0;
-        at += y.pixel;
-    }
+    FOR (r, y.height)
+        FOR (c, y.width) {
+            uint32_t g;
+            memcpy(&g, dy + at, sizeof g);
+            memcpy(terms + count, &g, sizeof g);
+            offsets[count] = 2 * (r * down + c * right) + corners[(Index)winners[at]];
+            count += g != 0;
+            at += y.pixel;
+        }
     return count;
 }
 

@@ -7,28 +7,31 @@
 
 /* Apply STEP, which maps the M vectors `in` to the N vectors `out`, to the columns and then to the rows of a tile.
  * READ is the input at (r, c), and WRITE stores `out[c]` as the output at (r, c). */
-#define TRANSFORM(M, N, STEP, READ, WRITE) \
-    do { \
+#define TRANSFORM(M, N, STEP, READ, WRITE)                                 \
+    do {                                                                   \
         Vec half[MAX_POINTS][MAX_POINTS], in[MAX_POINTS], out[MAX_POINTS]; \
-        ROLLED (c, M) { \
-            UNROLL (r, M) in[r] = READ; \
-            STEP; \
-            UNROLL (r, N) half[r][c] = out[r]; \
-        } \
-        ROLLED (r, N) { \
-            UNROLL (c, M) in[c] = half[r][c]; \
-            STEP; \
-            UNROLL (c, N) WRITE; \
-        } \
+        ROLLED (c, M) {                                                    \
+            UNROLL (r, M) in[r] = READ;                                    \
+            STEP;                                                          \
+            UNROLL (r, N) half[r][c] = out[r];                             \
+        }                                                                  \
+        ROLLED (r, N) {                                                    \
+            UNROLL (c, M) in[c] = half[r][c];                              \
+            STEP;                                                          \
+            UNROLL (c, N) WRITE;                                           \
+        }                                                                  \
     } while (0)
 
 /* Call a template with the number of points, and a copy of the plan, which no store can change. */
-#define WITH_POINTS(function, plan, ...) ((plan)->area == 9 ? function(6, *(plan), __VA_ARGS__) : function(8, *(plan), __VA_ARGS__))
+#define WITH_POINTS(function, plan, ...) \
+    ((plan)->area == 9 ? function(6, *(plan), __VA_ARGS__) : function(8, *(plan), __VA_ARGS__))
 
 /* Some consecutive tiles of a group. */
 typedef struct {
     Index count;
-    struct { Index image, top, left; } at[48];
+    struct {
+        Index image, top, left;
+    } at[48];
 } Tiles;
 
 static bool next_tiles(const Plan *p, Index images, Index *done, Tiles *tiles) {
@@ -50,54 +53,61 @@ INLINE Index locate_in_x(const Plan *p, const Tiles *tiles, Index t) {
 /* w [rows][area][width] -> u [point][rows][width] */
 INLINE void transform_filters(Index points, const Plan p, Index rows, Index width) {
     Index k = points - TILE + 1;
-    FOR (i, rows) FOR_VECTORS (j, width) {
-        const float *w = p.w + i * k * k * width + j;
-        float *u = p.u + i * width + j;
-        TRANSFORM(k, points, evaluate(points, k, in, out), load(w + (r * k + c) * width),
-                  store(u + (r * points + c) * p.u_plane, times(get_scale(points, r), times(get_scale(points, c), out[c]))));
-    }
+    FOR (i, rows)
+        FOR_VECTORS (j, width) {
+            const float *w = p.w + i * k * k * width + j;
+            float *u = p.u + i * width + j;
+            TRANSFORM(k, points, evaluate(points, k, in, out), load(w + (r * k + c) * width),
+                      store(u + (r * points + c) * p.u_plane,
+                            times(get_scale(points, r), times(get_scale(points, c), out[c]))));
+        }
 }
 
 /* du -> dw */
 INLINE void restore_filters(Index points, const Plan p, float *gradient) {
     Index k = points - TILE + 1;
-    FOR (i, p.channels) FOR_VECTORS (f, p.out) {
-        const float *du = p.du + i * p.out + f;
-        float *dw = gradient + i * k * k * p.out + f;
-        TRANSFORM(points, k, evaluate_transposed(points, k, in, out),
-                  times(get_scale(points, r), times(get_scale(points, c), load(du + (r * points + c) * p.u_plane))),
-                  store(dw + (r * k + c) * p.out, out[c]));
-    }
+    FOR (i, p.channels)
+        FOR_VECTORS (f, p.out) {
+            const float *du = p.du + i * p.out + f;
+            float *dw = gradient + i * k * k * p.out + f;
+            TRANSFORM(points, k, evaluate_transposed(points, k, in, out),
+                      times(get_scale(points, r), times(get_scale(points, c), load(du + (r * points + c) * p.u_plane))),
+                      store(dw + (r * k + c) * p.out, out[c]));
+        }
 }
 
 /* x -> v */
 INLINE void transform_images(Index points, const Plan p, const Tiles *tiles) {
-    FOR (t, tiles->count) FOR_VECTORS (i, p.in) {
-        const float *x = p.x + locate_in_x(&p, tiles, t) + i;
-        float *v = p.v + t * p.in + i;
-        TRANSFORM(points, points, transform_input(points, in, out), load(x + r * p.x_row + c * p.in),
-                  store(v + (r * points + c) * p.v_plane, out[c]));
-    }
+    FOR (t, tiles->count)
+        FOR_VECTORS (i, p.in) {
+            const float *x = p.x + locate_in_x(&p, tiles, t) + i;
+            float *v = p.v + t * p.in + i;
+            TRANSFORM(points, points, transform_input(points, in, out), load(x + r * p.x_row + c * p.in),
+                      store(v + (r * points + c) * p.v_plane, out[c]));
+        }
 }
 
 /* The gradient of v -> dx */
 INLINE void restore_images(Index points, const Plan p, const Tiles *tiles) {
-    FOR (t, tiles->count) FOR_VECTORS (i, p.in) {
-        const float *v = p.v + t * p.in + i;
-        float *dx = p.dx + locate_in_x(&p, tiles, t) + i;
-        TRANSFORM(points, points, transform_input_transposed(points, in, out), load(v + (r * points + c) * p.v_plane),
-                  add_to(dx + r * p.x_row + c * p.in, out[c]));
-    }
+    FOR (t, tiles->count)
+        FOR_VECTORS (i, p.in) {
+            const float *v = p.v + t * p.in + i;
+            float *dx = p.dx + locate_in_x(&p, tiles, t) + i;
+            TRANSFORM(points, points, transform_input_transposed(points, in, out),
+                      load(v + (r * points + c) * p.v_plane), add_to(dx + r * p.x_row + c * p.in, out[c]));
+        }
 }
 
 /* dz -> the gradient of m */
 INLINE void transform_outputs(Index points, const Plan p, const Tiles *tiles, const float *gradient) {
-    FOR (t, tiles->count) FOR_VECTORS (f, p.out) {
-        const float *dz = gradient + tiles->at[t].image * p.z_image + tiles->at[t].top * p.z_row + tiles->at[t].left * p.out + f;
-        float *m = p.m + t * p.out + f;
-        TRANSFORM(TILE, points, evaluate(points, TILE, in, out), load(dz + r * p.z_row + c * p.out),
-                  store(m + (r * points + c) * p.m_plane, out[c]));
-    }
+    FOR (t, tiles->count)
+        FOR_VECTORS (f, p.out) {
+            const float *dz =
+                gradient + tiles->at[t].image * p.z_image + tiles->at[t].top * p.z_row + tiles->at[t].left * p.out + f;
+            float *m = p.m + t * p.out + f;
+            TRANSFORM(TILE, points, evaluate(points, TILE, in, out), load(dz + r * p.z_row + c * p.out),
+                      store(m + (r * points + c) * p.m_plane, out[c]));
+        }
 }
 
 /* m -> z, whose band becomes y after its last tile */
@@ -117,11 +127,14 @@ INLINE void restore_outputs(Index points, const Plan p, const Plan *plan, const 
 INLINE void transform_filter_rows(Index points, const Plan p, float *u) {
     Index k = points - TILE + 1;
     Vec in[MAX_POINTS], out[MAX_POINTS];
-    FOR (i, p.channels) FOR (c, k) FOR_VECTORS (f, p.out) {
-        UNROLL (r, k) in[r] = load(p.w + ((i * k + r) * k + c) * p.out + f);
-        evaluate(points, k, in, out);
-        UNROLL (r, points) store(u + r * p.u_plane + (c * p.in + i) * p.out + f, times(get_scale(points, r), out[r]));
-    }
+    FOR (i, p.channels)
+        FOR (c, k)
+            FOR_VECTORS (f, p.out) {
+                UNROLL (r, k) in[r] = load(p.w + ((i * k + r) * k + c) * p.out + f);
+                evaluate(points, k, in, out);
+                UNROLL (r, points)
+                    store(u + r * p.u_plane + (c * p.in + i) * p.out + f, times(get_scale(points, r), out[r]));
+            }
 }
 
 /* Compute the band of z whose patches start at x. */
@@ -132,9 +145,20 @@ INLINE void convolve_rows(Index points, const Plan p, const float *x) {
         transform_input(points, in, out);
         UNROLL (r, points) store(p.v + r * p.v_plane + i, out[r]);
     }
-    multiply(&(Product){.rows = p.width, .columns = p.out, .depth = (points - TILE + 1) * p.in, .planes = points,
-        .a = p.v, .a_row = p.in, .a_step = 1, .a_plane = p.v_plane,
-        .b = p.u, .b_row = p.out, .b_plane = p.u_plane, .c = p.m, .c_row = p.out, .c_plane = p.m_plane});
+    multiply(&(Product){.rows = p.width,
+                        .columns = p.out,
+                        .depth = (points - TILE + 1) * p.in,
+                        .planes = points,
+                        .a = p.v,
+                        .a_row = p.in,
+                        .a_step = 1,
+                        .a_plane = p.v_plane,
+                        .b = p.u,
+                        .b_row = p.out,
+                        .b_plane = p.u_plane,
+                        .c = p.m,
+                        .c_row = p.out,
+                        .c_plane = p.m_plane});
     FOR_VECTORS (i, p.z_row) {
         UNROLL (r, points) in[r] = load(p.m + r * p.m_plane + i);
         evaluate_transposed(points, TILE, in, out);
@@ -151,18 +175,30 @@ void winograd_prepare_forward(const Plan *p) {
 
 void winograd_forward(const Plan *p, Index first, Index count) {
     if (p->layer->algorithm == WINOGRAD_ROWS) {
-        FOR (n, count) for (Index top = 0; top < p->height; top += TILE) {
-            WITH_POINTS(convolve_rows, p, p->x + n * p->x_image + top * p->x_row);
-            finish_band(p, first + n, top);
-        }
+        FOR (n, count)
+            for (Index top = 0; top < p->height; top += TILE) {
+                WITH_POINTS(convolve_rows, p, p->x + n * p->x_image + top * p->x_row);
+                finish_band(p, first + n, top);
+            }
         return;
     }
     Tiles tiles;
     for (Index done = 0; next_tiles(p, count, &done, &tiles);) {
         WITH_POINTS(transform_images, p, &tiles);
-        multiply(&(Product){.rows = tiles.count, .columns = p->out, .depth = p->channels, .planes = count_planes(p),
-            .a = p->v, .a_row = p->in, .a_step = 1, .a_plane = p->v_plane,
-            .b = p->u, .b_row = p->out, .b_plane = p->u_plane, .c = p->m, .c_row = p->out, .c_plane = p->m_plane});
+        multiply(&(Product){.rows = tiles.count,
+                            .columns = p->out,
+                            .depth = p->channels,
+                            .planes = count_planes(p),
+                            .a = p->v,
+                            .a_row = p->in,
+                            .a_step = 1,
+                            .a_plane = p->v_plane,
+                            .b = p->u,
+                            .b_row = p->out,
+                            .b_plane = p->u_plane,
+                            .c = p->m,
+                            .c_row = p->out,
+                            .c_plane = p->m_plane});
         WITH_POINTS(restore_outputs, p, p, &tiles, first);
     }
 }
@@ -175,15 +211,37 @@ void winograd_backward(const Plan *p, const float *dz, Index first, Index count,
         WITH_POINTS(transform_outputs, p, &tiles, dz);
         if (needs_dw) {
             WITH_POINTS(transform_images, p, &tiles);
-            multiply(&(Product){.rows = p->channels, .columns = p->out, .depth = tiles.count, .planes = count_planes(p),
-                .a = p->v, .a_row = 1, .a_step = p->in, .a_plane = p->v_plane,
-                .b = p->m, .b_row = p->out, .b_plane = p->m_plane, .c = p->du, .c_row = p->out, .c_plane = p->u_plane,
-                .adds = first > 0 || done > tiles.count});
+            multiply(&(Product){.rows = p->channels,
+                                .columns = p->out,
+                                .depth = tiles.count,
+                                .planes = count_planes(p),
+                                .a = p->v,
+                                .a_row = 1,
+                                .a_step = p->in,
+                                .a_plane = p->v_plane,
+                                .b = p->m,
+                                .b_row = p->out,
+                                .b_plane = p->m_plane,
+                                .c = p->du,
+                                .c_row = p->out,
+                                .c_plane = p->u_plane,
+                                .adds = first > 0 || done > tiles.count});
         }
         if (!p->layer->x.gradient) continue;
-        multiply(&(Product){.rows = tiles.count, .columns = p->in, .depth = p->filters, .planes = count_planes(p),
-            .a = p->m, .a_row = p->out, .a_step = 1, .a_plane = p->m_plane,
-            .b = p->u, .b_row = p->in, .b_plane = p->u_plane, .c = p->v, .c_row = p->in, .c_plane = p->v_plane});
+        multiply(&(Product){.rows = tiles.count,
+                            .columns = p->in,
+                            .depth = p->filters,
+                            .planes = count_planes(p),
+                            .a = p->m,
+                            .a_row = p->out,
+                            .a_step = 1,
+                            .a_plane = p->m_plane,
+                            .b = p->u,
+                            .b_row = p->in,
+                            .b_plane = p->u_plane,
+                            .c = p->v,
+                            .c_row = p->in,
+                            .c_plane = p->v_plane});
         WITH_POINTS(restore_images, p, &tiles);
     }
 }

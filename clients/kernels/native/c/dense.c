@@ -10,7 +10,8 @@ enum {
 
 Index dense_scratch_size(const Layer *layer) { return layer->y.pixel * LANES; }
 
-INLINE void add_products(Index examples, Index lanes, const float *const *w, const float *x, Index x_row, Index i, Vec sum[3][4]) {
+INLINE void add_products(Index examples, Index lanes, const float *const *w, const float *x, Index x_row, Index i,
+                         Vec sum[3][4]) {
     Vec input[3];
     UNROLL (n, examples) input[n] = in_register(load_some(x + n * x_row + i, lanes));
     UNROLL (unit, 4) {
@@ -20,9 +21,11 @@ INLINE void add_products(Index examples, Index lanes, const float *const *w, con
 }
 
 /* Add the dot products of four rows of weights with some examples to y. Meanwhile, fetch the row `ahead`. */
-INLINE void add_dots(Index examples, const Layer *layer, const float *const *w, const float *x, float *y, Index length, Index ahead) {
+INLINE void add_dots(Index examples, const Layer *layer, const float *const *w, const float *x, float *y, Index length,
+                     Index ahead) {
     Vec sum[3][4];
-    UNROLL (n, examples) UNROLL (unit, 4) sum[n][unit] = zero();
+    UNROLL (n, examples)
+        UNROLL (unit, 4) sum[n][unit] = zero();
     Index whole = length / LANES * LANES, x_row = layer->x.example, y_row = layer->y.example;
     if (whole < length) add_products(examples, (length - whole) & (LANES - 1), w, x, x_row, whole, sum);
     FOR_VECTORS (i, whole) {
@@ -32,7 +35,8 @@ INLINE void add_dots(Index examples, const Layer *layer, const float *const *w, 
     UNROLL (n, examples) add_four_sums(y + n * y_row, sum[n]);
 }
 
-__attribute__((noinline)) static void add_span(const Layer *layer, const float *weights, Index first, Index end, Index from, Index length) {
+__attribute__((noinline)) static void add_span(const Layer *layer, const float *weights, Index first, Index end,
+                                               Index from, Index length) {
     Index in = layer->x.channels, out = layer->y.channels;
     for (Index unit = 0; unit < out; unit += 4) {
         const float *w[4];
@@ -59,7 +63,8 @@ void dense_forward(const Call *call, const Layer *layer) {
         for (Index n = 0; n < call->batch; n += EXAMPLES)
             add_span(layer, weights, n, least(n + EXAMPLES, call->batch), from, least(span, in - from));
     if (!layer->has_relu) return;
-    FOR (n, call->batch) FOR_VECTORS (i, y.channels) store(values_of(&y, n) + i, relu(load(values_of(&y, n) + i)));
+    FOR (n, call->batch)
+        FOR_VECTORS (i, y.channels) store(values_of(&y, n) + i, relu(load(values_of(&y, n) + i)));
 }
 
 /* A block of w. It has whole vectors of columns, or else the last few columns, which go through scratch memory. */
@@ -70,10 +75,17 @@ typedef struct {
 /* dx += dy w */
 static void add_input_gradient(const Call *call, const Layer *layer, Part part) {
     Index in = layer->x.channels;
-    Product p = {.rows = call->batch, .columns = round_up(part.columns, LANES), .depth = part.units,
-                 .a = layer->y.gradient + part.unit, .a_row = layer->y.example, .a_step = 1,
-                 .b = call->weights + layer->weight->offset + part.unit * in + part.column, .b_row = in,
-                 .c = layer->x.gradient + part.column, .c_row = layer->x.example, .adds = part.unit > 0};
+    Product p = {.rows = call->batch,
+                 .columns = round_up(part.columns, LANES),
+                 .depth = part.units,
+                 .a = layer->y.gradient + part.unit,
+                 .a_row = layer->y.example,
+                 .a_step = 1,
+                 .b = call->weights + layer->weight->offset + part.unit * in + part.column,
+                 .b_row = in,
+                 .c = layer->x.gradient + part.column,
+                 .c_row = layer->x.example,
+                 .adds = part.unit > 0};
     if (part.columns < LANES) {
         FOR (i, part.units) store(call->scratch + i * LANES, load_few(p.b + i * in, part.columns));
         p.b = call->scratch;
@@ -85,9 +97,16 @@ static void add_input_gradient(const Call *call, const Layer *layer, Part part) 
 /* dw = dy^T x */
 static void deliver_weight_gradient(const Call *call, const Layer *layer, Part part, const float *dy, Index dy_row) {
     Index in = layer->x.channels, first = part.unit * in + part.column;
-    Product p = {.rows = part.units, .columns = round_up(part.columns, LANES), .depth = call->batch,
-                 .a = dy + part.unit, .a_row = 1, .a_step = dy_row,
-                 .b = layer->x.values + part.column, .b_row = layer->x.example, .c = call->scratch, .c_row = LANES};
+    Product p = {.rows = part.units,
+                 .columns = round_up(part.columns, LANES),
+                 .depth = call->batch,
+                 .a = dy + part.unit,
+                 .a_row = 1,
+                 .a_step = dy_row,
+                 .b = layer->x.values + part.column,
+                 .b_row = layer->x.example,
+                 .c = call->scratch,
+                 .c_row = LANES};
     if (part.columns < LANES) {
         multiply(&p);
         FOR (i, part.units) deliver_part(call, layer->weight, 0, p.c + i * LANES, first + i * in, part.columns);

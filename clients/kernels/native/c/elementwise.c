@@ -13,21 +13,23 @@ void undo_relu(const Layer *layer, Index n) {
 
 void sum_forward(const Call *call, const Layer *layer) {
     const Layer l = *layer;
-    FOR (n, call->batch) FOR_ENTRIES (at, l.y, n) {
-        Vec y = load(l.x.values + at);
-        if (l.other.values) y = add(y, load(l.other.values + at));
-        store(l.y.values + at, l.has_relu ? relu(y) : y);
-    }
+    FOR (n, call->batch)
+        FOR_ENTRIES (at, l.y, n) {
+            Vec y = load(l.x.values + at);
+            if (l.other.values) y = add(y, load(l.other.values + at));
+            store(l.y.values + at, l.has_relu ? relu(y) : y);
+        }
 }
 
 void sum_backward(const Call *call, const Layer *layer) {
     const Layer l = *layer;
-    FOR (n, call->batch) FOR_ENTRIES (at, l.y, n) {
-        Vec dy = load(l.y.gradient + at);
-        if (l.has_relu) dy = relu_gradient(load(l.y.values + at), dy);
-        if (l.x.gradient) store(l.x.gradient + at, dy);
-        if (l.other.gradient) store(l.other.gradient + at, dy);
-    }
+    FOR (n, call->batch)
+        FOR_ENTRIES (at, l.y, n) {
+            Vec dy = load(l.y.gradient + at);
+            if (l.has_relu) dy = relu_gradient(load(l.y.values + at), dy);
+            if (l.x.gradient) store(l.x.gradient + at, dy);
+            if (l.other.gradient) store(l.other.gradient + at, dy);
+        }
 }
 
 /* tanh x = e / (e + 2) with e = exp(2 x) - 1. The series gives exp(x / 16) - 1, and e (e + 2) doubles the exponent. */
@@ -43,15 +45,17 @@ INLINE Vec hyperbolic_tangent(Vec x) {
 
 void tanh_forward(const Call *call, const Layer *layer) {
     const Tensor x = layer->x, y = layer->y;
-    FOR (n, call->batch) FOR_ENTRIES (at, y, n) store(y.values + at, hyperbolic_tangent(load(x.values + at)));
+    FOR (n, call->batch)
+        FOR_ENTRIES (at, y, n) store(y.values + at, hyperbolic_tangent(load(x.values + at)));
 }
 
 void tanh_backward(const Call *call, const Layer *layer) {
     const Tensor x = layer->x, y = layer->y;
-    FOR (n, call->batch) FOR_ENTRIES (at, y, n) {
-        Vec value = load(y.values + at);
-        store(x.gradient + at, mul(load(y.gradient + at), mad(sub(zero(), value), value, splat(1))));
-    }
+    FOR (n, call->batch)
+        FOR_ENTRIES (at, y, n) {
+            Vec value = load(y.values + at);
+            store(x.gradient + at, mul(load(y.gradient + at), mad(sub(zero(), value), value, splat(1))));
+        }
 }
 
 /* PyTorch has drawn the mask, as [example][channel] or [example][channel][pixel]. */
@@ -63,12 +67,17 @@ static void apply_mask(const Call *call, const Layer *layer, const float *from, 
         const float *mask = layer->saved + n * t.channels * each;
         if (each == 1) copy(factors, mask, t.channels);
         else transpose(t.channels, pixels, mask, pixels, factors, t.pixel, true);
-        FOR (p, pixels) FOR_VECTORS (f, t.pixel) {
-            Index at = n * t.example + p * t.pixel + f;
-            store(to + at, mul(load(from + at), load(factors + (each == 1 ? 0 : p * t.pixel) + f)));
-        }
+        FOR (p, pixels)
+            FOR_VECTORS (f, t.pixel) {
+                Index at = n * t.example + p * t.pixel + f;
+                store(to + at, mul(load(from + at), load(factors + (each == 1 ? 0 : p * t.pixel) + f)));
+            }
     }
 }
 
-void dropout_forward(const Call *call, const Layer *layer) { apply_mask(call, layer, layer->x.values, layer->y.values); }
-void dropout_backward(const Call *call, const Layer *layer) { apply_mask(call, layer, layer->y.gradient, layer->x.gradient); }
+void dropout_forward(const Call *call, const Layer *layer) {
+    apply_mask(call, layer, layer->x.values, layer->y.values);
+}
+void dropout_backward(const Call *call, const Layer *layer) {
+    apply_mask(call, layer, layer->y.gradient, layer->x.gradient);
+}

@@ -8,10 +8,12 @@ static void standardize(const Examples *examples, Index row, Index size, float *
         FOR (i, size) to[i] = (float)from[i] / divisor;
     } else {
         copy(to, (const float *)examples->x + row * size, size);
-        if (divisor != 1) FOR (i, size) to[i] /= divisor;
+        if (divisor != 1)
+            FOR (i, size) to[i] /= divisor;
     }
     const float *mean = examples->mean, *deviation = examples->deviation;
-    if (mean) FOR (i, size) to[i] = (to[i] - mean[i]) / deviation[i];
+    if (mean)
+        FOR (i, size) to[i] = (to[i] - mean[i]) / deviation[i];
 }
 
 /* plane[r][c] = plane[r + down][c + right], or `fill` where that is outside. */
@@ -20,12 +22,14 @@ static void shift(float *plane, Index height, Index width, Index down, Index rig
     if (kept > 0) memmove(plane + most(-distance, 0), plane + most(distance, 0), (size_t)kept * sizeof(float));
     Index rows = least(height, most(down, -down)), columns = least(width, most(right, -right));
     FOR (i, rows * width) plane[(down > 0 ? (height - rows) * width : 0) + i] = fill;
-    FOR (c, columns) FOR (r, height) plane[r * width + (right > 0 ? width - columns : 0) + c] = fill;
+    FOR (c, columns)
+        FOR (r, height) plane[r * width + (right > 0 ? width - columns : 0) + c] = fill;
 }
 
 static void mirror(float *restrict plane, Index height, Index width, float *restrict spare) {
     copy(spare, plane, height * width);
-    FOR (r, height) FOR (c, width) plane[r * width + c] = spare[r * width + width - 1 - c];
+    FOR (r, height)
+        FOR (c, width) plane[r * width + c] = spare[r * width + width - 1 - c];
 }
 
 static void augment(const Call *call, Index number, float *image) {
@@ -34,7 +38,8 @@ static void augment(const Call *call, Index number, float *image) {
         const int64_t *move = e->moves + 3 * (number * e->augmentations + k);
         Index pixels = e->height * e->width, channels = call->input.channels / pixels;
         FOR (c, channels) {
-            if (move[0] || move[1]) shift(image + c * pixels, e->height, e->width, move[0], move[1], e->fills[k * channels + c]);
+            if (move[0] || move[1])
+                shift(image + c * pixels, e->height, e->width, move[0], move[1], e->fills[k * channels + c]);
             if (move[2]) mirror(image + c * pixels, e->height, e->width, call->scratch);
         }
     }

@@ -23,7 +23,8 @@ static double sum_squares(const float *x, Index count) {
     enum { CHAINS = 16 };
     double sums[CHAINS] = {0}, total = 0;
     Index i = 0;
-    for (; i + CHAINS <= count; i += CHAINS) FOR (k, CHAINS) sums[k] += (double)x[i + k] * x[i + k];
+    for (; i + CHAINS <= count; i += CHAINS)
+        FOR (k, CHAINS) sums[k] += (double)x[i + k] * x[i + k];
     for (; i < count; i++) total += (double)x[i] * x[i];
     FOR (k, CHAINS) total += sums[k];
     return total;
@@ -40,8 +41,7 @@ static float find_clipping_factor(const Call *call, Index n) {
         const float *part = row + layer->weight->column;
         if (layer->kind == DENSE)
             square += sum_squares(part, layer->y.channels) * sum_squares(values_of(&layer->x, n), layer->x.channels);
-        else
-            square += sum_squares(part, layer->weight->size);
+        else square += sum_squares(part, layer->weight->size);
     }
     if (!(square <= FLT_MAX)) return 0;
     return sqrt(square) > call->bound ? (float)(call->bound / sqrt(square)) : 1;

@@ -2,7 +2,8 @@
 #include "matrix.h"
 
 INLINE void interleave(Index channels, Index pixels, const float *restrict flat, float *restrict image) {
-    FOR (p, pixels) FOR (c, channels) image[p * channels + c] = flat[c * pixels + p];
+    FOR (p, pixels)
+        FOR (c, channels) image[p * channels + c] = flat[c * pixels + p];
 }
 
 /* [channel][pixel] -> [pixel][channel] */
@@ -37,12 +38,15 @@ void pad_channels_forward(const Call *call, const Layer *layer) {
     const Tensor *x = &layer->x, *y = &layer->y;
     FOR (n, call->batch) {
         clear(values_of(y, n), count_floats(y));
-        FOR (p, count_pixels(x)) copy(values_of(y, n) + p * y->pixel + layer->first_channel, values_of(x, n) + p * x->pixel, x->channels);
+        FOR (p, count_pixels(x))
+            copy(values_of(y, n) + p * y->pixel + layer->first_channel, values_of(x, n) + p * x->pixel, x->channels);
     }
 }
 
 void pad_channels_backward(const Call *call, const Layer *layer) {
     const Tensor *x = &layer->x, *y = &layer->y;
-    FOR (n, call->batch) FOR (p, count_pixels(x))
-        copy(gradient_of(x, n) + p * x->pixel, gradient_of(y, n) + p * y->pixel + layer->first_channel, x->channels);
+    FOR (n, call->batch)
+        FOR (p, count_pixels(x))
+            copy(gradient_of(x, n) + p * x->pixel, gradient_of(y, n) + p * y->pixel + layer->first_channel,
+                 x->channels);
 }

@@ -13,37 +13,46 @@ INLINE void descend_tile(Index rows, Index vectors, const Product *p, Index at, 
     const Sgd sgd = *p->sgd;
     Index row = p->c_row, next = at + rows * row;
     UNROLL (i, rows) prefetch(p->c, next + i * row);
-    if (sgd.velocity) UNROLL (i, rows) prefetch(sgd.velocity, next + i * row);
+    if (sgd.velocity)
+        UNROLL (i, rows) prefetch(sgd.velocity, next + i * row);
     if (sgd.shift || sgd.start) {
         UNROLL (i, rows) prefetch(sgd.shift ? sgd.shift : sgd.start, next + i * row);
-        UNROLL (i, rows) UNROLL (v, vectors) descend(true, true, LANES, &sgd, p->c, at + i * row + v * LANES, sum[i][v]);
+        UNROLL (i, rows)
+            UNROLL (v, vectors) descend(true, true, LANES, &sgd, p->c, at + i * row + v * LANES, sum[i][v]);
     } else if (sgd.velocity) {
-        UNROLL (i, rows) UNROLL (v, vectors) descend(false, true, LANES, &sgd, p->c, at + i * row + v * LANES, sum[i][v]);
+        UNROLL (i, rows)
+            UNROLL (v, vectors) descend(false, true, LANES, &sgd, p->c, at + i * row + v * LANES, sum[i][v]);
     } else {
-        UNROLL (i, rows) UNROLL (v, vectors) descend(false, false, LANES, &sgd, p->c, at + i * row + v * LANES, sum[i][v]);
+        UNROLL (i, rows)
+            UNROLL (v, vectors) descend(false, false, LANES, &sgd, p->c, at + i * row + v * LANES, sum[i][v]);
     }
 }
 
 /* The sums of `rows` rows and `vectors` vectors of columns stay in registers. */
-INLINE void multiply_tile(Form form, Index rows, Index vectors, const Product *p, const float *const *a, const float *b, Index at) {
+INLINE void multiply_tile(Form form, Index rows, Index vectors, const Product *p, const float *const *a, const float *b,
+                          Index at) {
     Vec sum[MAX_ROWS][MAX_VECTORS];
     float *c = p->c + at;
     if (form != DESCENDING && p->adds) {
-        UNROLL (i, rows) UNROLL (v, vectors) sum[i][v] = load(c + i * p->c_row + v * LANES);
+        UNROLL (i, rows)
+            UNROLL (v, vectors) sum[i][v] = load(c + i * p->c_row + v * LANES);
     } else {
-        UNROLL (i, rows) UNROLL (v, vectors) sum[i][v] = zero();
+        UNROLL (i, rows)
+            UNROLL (v, vectors) sum[i][v] = zero();
     }
     Index k = 0;
     do {
         Index step = form == GATHERED ? p->a_steps[k] : k * p->a_step;
         Vec right[MAX_VECTORS];
         UNROLL (v, vectors) right[v] = in_register(load(b + k * p->b_row + v * LANES));
-        UNROLL (i, rows) UNROLL (v, vectors) sum[i][v] = mad(splat(a[i][step]), right[v], sum[i][v]);
+        UNROLL (i, rows)
+            UNROLL (v, vectors) sum[i][v] = mad(splat(a[i][step]), right[v], sum[i][v]);
     } while (++k < p->depth);
     if (form == DESCENDING) {
         descend_tile(rows, vectors, p, at, sum);
     } else {
-        UNROLL (i, rows) UNROLL (v, vectors) store(c + i * p->c_row + v * LANES, sum[i][v]);
+        UNROLL (i, rows)
+            UNROLL (v, vectors) store(c + i * p->c_row + v * LANES, sum[i][v]);
     }
 }
 
@@ -53,7 +62,8 @@ INLINE void multiply_block(Form form, Index rows, Index vectors, const Product *
     FOR (plane, form == STRIDED ? most(p.planes, 1) : 1) {
         for (Index row = block.first_row; row < block.end_row; row += rows) {
             const float *a[MAX_ROWS];
-            UNROLL (i, rows) a[i] = p.a + plane * p.a_plane + (form == GATHERED ? p.a_rows[row + i] : (row + i) * p.a_row);
+            UNROLL (i, rows)
+                a[i] = p.a + plane * p.a_plane + (form == GATHERED ? p.a_rows[row + i] : (row + i) * p.a_row);
             Index at = plane * p.c_plane + row * p.c_row;
             for (Index j = block.first_column; j < block.end_column; j += vectors * LANES)
                 multiply_tile(form, rows, vectors, &p, a, p.b + plane * p.b_plane + j, at + j);
@@ -96,20 +106,22 @@ void multiply(const Product *p) {
     if (paired < p->columns) multiply_columns(4, 3, p, paired, p->columns);
 }
 
-INLINE void transpose_tile(Index rows, Index columns, Index lanes, const float *from, Index from_row, float *to, Index to_row) {
+INLINE void transpose_tile(Index rows, Index columns, Index lanes, const float *from, Index from_row, float *to,
+                           Index to_row) {
     Vec in[LANES], out[LANES];
     UNROLL (i, LANES) in[i] = i < rows ? load_some(from + i * from_row, columns) : zero();
     transpose_eight(in, out);
-    UNROLL (j, LANES) if (j < columns) store_some(to + j * to_row, out[j], lanes);
+    UNROLL (j, LANES)
+        if (j < columns) store_some(to + j * to_row, out[j], lanes);
 }
 
 void transpose(Index rows, Index columns, const float *from, Index from_row, float *to, Index to_row, bool pads) {
-    FOR_VECTORS (i, rows) FOR_VECTORS (j, columns) {
-        const float *source = from + i * from_row + j;
-        float *target = to + j * to_row + i;
-        if (i + LANES <= rows && j + LANES <= columns)
-            transpose_tile(LANES, LANES, LANES, source, from_row, target, to_row);
-        else
-            transpose_tile(rows - i, columns - j, pads ? LANES : rows - i, source, from_row, target, to_row);
-    }
+    FOR_VECTORS (i, rows)
+        FOR_VECTORS (j, columns) {
+            const float *source = from + i * from_row + j;
+            float *target = to + j * to_row + i;
+            if (i + LANES <= rows && j + LANES <= columns)
+                transpose_tile(LANES, LANES, LANES, source, from_row, target, to_row);
+            else transpose_tile(rows - i, columns - j, pads ? LANES : rows - i, source, from_row, target, to_row);
+        }
 }

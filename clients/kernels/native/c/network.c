@@ -39,13 +39,15 @@ EXPORT void fedsim_forward(Call *call) {
 }
 
 static void add_to_total(const Tensor t, Index batch) {
-    if (t.total) FOR_VECTORS (i, batch * t.example) add_to(t.total + i, load(t.gradient + i));
+    if (t.total)
+        FOR_VECTORS (i, batch * t.example) add_to(t.total + i, load(t.gradient + i));
 }
 
 /* Start from the gradient of the last layer's output. */
 EXPORT void fedsim_backward(Call *call) {
     Index first = 0;
-    while (first < call->num_layers && !trains(call->layers[first].weight) && !trains(call->layers[first].bias)) first++;
+    while (first < call->num_layers && !trains(call->layers[first].weight) && !trains(call->layers[first].bias))
+        first++;
     for (Index l = call->num_layers - 1; l >= first; l--) {
         const Layer *layer = call->layers + l;
         if (!layer->y.gradient) continue;

@@ -23,7 +23,20 @@ typedef struct {
     Index is_private; /* No proximal term applies. */
 } Parameter;
 
-typedef enum { DENSE, CONVOLUTION, MAX_POOL, AVERAGE_POOL, NORM, SUM, TANH, DROPOUT, TO_IMAGE, TO_FLAT, PAD_CHANNELS, LOG_SOFTMAX } Kind;
+typedef enum {
+    DENSE,
+    CONVOLUTION,
+    MAX_POOL,
+    AVERAGE_POOL,
+    NORM,
+    SUM,
+    TANH,
+    DROPOUT,
+    TO_IMAGE,
+    TO_FLAT,
+    PAD_CHANNELS,
+    LOG_SOFTMAX
+} Kind;
 typedef enum { DIRECT, WINOGRAD_ROWS, WINOGRAD } Algorithm;
 
 typedef struct {

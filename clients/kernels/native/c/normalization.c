@@ -36,28 +36,31 @@ static Range open_range(const Call *call, const Layer *layer, Index first) {
     return range;
 }
 
-static bool uses_running_statistics(const Call *call, const Layer *layer) { return call->batch < layer->smallest_batch; }
+static bool uses_running_statistics(const Call *call, const Layer *layer) {
+    return call->batch < layer->smallest_batch;
+}
 
 /* Sum x and its square. Each block is centered on its first pixel, so a large mean costs no accuracy. */
 static void sum_moments(const Tensor *t, const Range r) {
-    for (Index start = 0; start < r.rows; start += BLOCK) FOR_VECTORS (f, t->channels) {
-        const float *x = values_of(t, r.first) + start * r.step + f;
-        Index count = least(BLOCK, r.rows - start);
-        Vec center = load(x), sum = zero(), square = zero();
-        FOR (i, count) {
-            Vec deviation = sub(load(x + i * r.step), center);
-            sum = add(sum, deviation);
-            square = add(square, mul(deviation, deviation));
+    for (Index start = 0; start < r.rows; start += BLOCK)
+        FOR_VECTORS (f, t->channels) {
+            const float *x = values_of(t, r.first) + start * r.step + f;
+            Index count = least(BLOCK, r.rows - start);
+            Vec center = load(x), sum = zero(), square = zero();
+            FOR (i, count) {
+                Vec deviation = sub(load(x + i * r.step), center);
+                sum = add(sum, deviation);
+                square = add(square, mul(deviation, deviation));
+            }
+            float centers[LANES], sums[LANES], squares[LANES];
+            store(centers, center);
+            store(sums, sum);
+            store(squares, square);
+            double totals[LANES];
+            FOR (i, LANES) totals[i] = sums[i] + (double)count * centers[i];
+            FOR (i, LANES) r.sums[f + i] += totals[i];
+            FOR (i, LANES) r.products[f + i] += squares[i] + centers[i] * (totals[i] + sums[i]);
         }
-        float centers[LANES], sums[LANES], squares[LANES];
-        store(centers, center);
-        store(sums, sum);
-        store(squares, square);
-        double totals[LANES];
-        FOR (i, LANES) totals[i] = sums[i] + (double)count * centers[i];
-        FOR (i, LANES) r.sums[f + i] += totals[i];
-        FOR (i, LANES) r.products[f + i] += squares[i] + centers[i] * (totals[i] + sums[i]);
-    }
 }
 
 static void find_moments(const Call *call, const Layer *layer, const Range *r) {
@@ -97,12 +100,13 @@ void norm_forward(const Call *call, const Layer *layer) {
         const float *x = values_of(&layer->x, first);
         float *y = values_of(&layer->y, first);
         Vec lowest = splat(layer->has_relu ? 0 : -INFINITY);
-        for (Index start = 0, step = r.step; start < r.rows; start += BLOCK) FOR_VECTORS (f, layer->x.channels) {
-            Vec scale = mul(load_parameter(call, layer->weight, f, 1), load(r.inverse + f));
-            Vec bias = load_parameter(call, layer->bias, f, 0), mean = load(r.mean + f);
-            for (Index at = start * step + f, end = least(start + BLOCK, r.rows) * step; at < end; at += step)
-                store(y + at, larger(lowest, mad(sub(load(x + at), mean), scale, bias)));
-        }
+        for (Index start = 0, step = r.step; start < r.rows; start += BLOCK)
+            FOR_VECTORS (f, layer->x.channels) {
+                Vec scale = mul(load_parameter(call, layer->weight, f, 1), load(r.inverse + f));
+                Vec bias = load_parameter(call, layer->bias, f, 0), mean = load(r.mean + f);
+                for (Index at = start * step + f, end = least(start + BLOCK, r.rows) * step; at < end; at += step)
+                    store(y + at, larger(lowest, mad(sub(load(x + at), mean), scale, bias)));
+            }
     }
 }
 
@@ -110,23 +114,24 @@ void norm_forward(const Call *call, const Layer *layer) {
 static void sum_gradients(const Layer layer, const Range r) {
     const float *x = values_of(&layer.x, r.first), *y = values_of(&layer.y, r.first);
     float *dy = gradient_of(&layer.y, r.first);
-    for (Index start = 0; start < r.rows; start += BLOCK) FOR_VECTORS (f, layer.x.channels) {
-        Vec mean = load(r.mean + f), sum = zero(), product = zero();
-        for (Index at = start * r.step + f, end = least(start + BLOCK, r.rows) * r.step; at < end; at += r.step) {
-            Vec g = load(dy + at);
-            if (layer.has_relu) {
-                g = relu_gradient(load(y + at), g);
-                store(dy + at, g);
+    for (Index start = 0; start < r.rows; start += BLOCK)
+        FOR_VECTORS (f, layer.x.channels) {
+            Vec mean = load(r.mean + f), sum = zero(), product = zero();
+            for (Index at = start * r.step + f, end = least(start + BLOCK, r.rows) * r.step; at < end; at += r.step) {
+                Vec g = load(dy + at);
+                if (layer.has_relu) {
+                    g = relu_gradient(load(y + at), g);
+                    store(dy + at, g);
+                }
+                sum = add(sum, g);
+                product = add(product, mul(g, sub(load(x + at), mean)));
             }
-            sum = add(sum, g);
-            product = add(product, mul(g, sub(load(x + at), mean)));
+            float sums[LANES], products[LANES];
+            store(sums, sum);
+            store(products, product);
+            FOR (i, LANES) r.sums[f + i] += sums[i];
+            FOR (i, LANES) r.products[f + i] += products[i];
         }
-        float sums[LANES], products[LANES];
-        store(sums, sum);
-        store(products, product);
-        FOR (i, LANES) r.sums[f + i] += sums[i];
-        FOR (i, LANES) r.products[f + i] += products[i];
-    }
 }
 
 /* dx = a dy + b (x - mean) + c */
@@ -147,11 +152,12 @@ static void write_input_gradient(const Call *call, const Layer *layer, const Ran
     }
     const float *x = values_of(&layer->x, r.first), *dy = gradient_of(&layer->y, r.first);
     float *dx = gradient_of(&layer->x, r.first);
-    for (Index start = 0; start < r.rows; start += BLOCK) FOR_VECTORS (f, channels) {
-        Vec a = load(r.a + f), b = load(r.b + f), c = load(r.c + f), mean = load(r.mean + f);
-        for (Index at = start * r.step + f, end = least(start + BLOCK, r.rows) * r.step; at < end; at += r.step)
-            store(dx + at, mad(a, load(dy + at), mad(b, sub(load(x + at), mean), c)));
-    }
+    for (Index start = 0; start < r.rows; start += BLOCK)
+        FOR_VECTORS (f, channels) {
+            Vec a = load(r.a + f), b = load(r.b + f), c = load(r.c + f), mean = load(r.mean + f);
+            for (Index at = start * r.step + f, end = least(start + BLOCK, r.rows) * r.step; at < end; at += r.step)
+                store(dx + at, mad(a, load(dy + at), mad(b, sub(load(x + at), mean), c)));
+        }
 }
 
 void norm_backward(const Call *call, const Layer *layer) {

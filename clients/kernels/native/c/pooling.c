@@ -20,54 +20,62 @@ INLINE Region locate(bool is_2x2, const Layer *layer, Index r, Index c) {
 /* Whether 2x2 windows cover each pixel exactly once. */
 static bool has_2x2_windows(const Layer *layer) {
     const Window plain = {2, 2, 2, 2, 0, 0};
-    return memcmp(&layer->window, &plain, sizeof plain) == 0 && layer->x.height == 2 * layer->y.height && layer->x.width == 2 * layer->y.width;
+    return memcmp(&layer->window, &plain, sizeof plain) == 0 && layer->x.height == 2 * layer->y.height &&
+           layer->x.width == 2 * layer->y.width;
 }
 
 INLINE void pool(bool is_max, bool is_2x2, const Layer layer, Index batch) {
     Index pixel = layer.x.pixel, row = layer.x.width * pixel;
-    FOR (n, batch) FOR (r, layer.y.height) FOR (c, layer.y.width) {
-        Region region = locate(is_2x2, &layer, r, c);
-        Index at = n * layer.y.example + (r * layer.y.width + c) * pixel;
-        FOR_VECTORS (f, pixel) {
-            const float *x = values_of(&layer.x, n) + region.start + f;
-            Vec y = splat(is_max ? -INFINITY : 0), winner = zero(), number = zero();
-            FOR (i, region.rows) FOR (j, region.columns) {
-                Vec value = load(x + i * row + j * pixel), wins = either(above(value, y), has_nan(value, value));
-                y = is_max ? choose(wins, value, y) : add(y, value);
-                winner = choose(wins, number, winner);
-                number = add(number, splat(1));
+    FOR (n, batch)
+        FOR (r, layer.y.height)
+            FOR (c, layer.y.width) {
+                Region region = locate(is_2x2, &layer, r, c);
+                Index at = n * layer.y.example + (r * layer.y.width + c) * pixel;
+                FOR_VECTORS (f, pixel) {
+                    const float *x = values_of(&layer.x, n) + region.start + f;
+                    Vec y = splat(is_max ? -INFINITY : 0), winner = zero(), number = zero();
+                    FOR (i, region.rows)
+                        FOR (j, region.columns) {
+                            Vec value = load(x + i * row + j * pixel),
+                                wins = either(above(value, y), has_nan(value, value));
+                            y = is_max ? choose(wins, value, y) : add(y, value);
+                            winner = choose(wins, number, winner);
+                            number = add(number, splat(1));
+                        }
+                    if (!is_max) y = divide(y, splat((float)region.divisor));
+                    store(layer.y.values + at + f, layer.has_relu ? relu(y) : y);
+                    if (is_max && layer.saved) store(layer.saved + at + f, winner);
+                }
             }
-            if (!is_max) y = divide(y, splat((float)region.divisor));
-            store(layer.y.values + at + f, layer.has_relu ? relu(y) : y);
-            if (is_max && layer.saved) store(layer.saved + at + f, winner);
-        }
-    }
 }
 
 INLINE void unpool(bool is_max, bool is_2x2, const Layer layer, Index batch) {
     Index pixel = layer.x.pixel, row = layer.x.width * pixel;
     FOR (n, batch) {
         if (!is_2x2) clear(gradient_of(&layer.x, n), count_floats(&layer.x));
-        FOR (r, layer.y.height) FOR (c, layer.y.width) {
-            Region region = locate(is_2x2, &layer, r, c);
-            Index at = n * layer.y.example + (r * layer.y.width + c) * pixel;
-            FOR_VECTORS (f, pixel) {
-                Vec dy = load(layer.y.gradient + at + f), number = zero();
-                Vec winner = is_max ? load(layer.saved + at + f) : zero();
-                if (layer.has_relu) dy = relu_gradient(load(layer.y.values + at + f), dy);
-                if (!is_max) dy = divide(dy, splat((float)region.divisor));
-                FOR (i, region.rows) FOR (j, region.columns) {
-                    float *dx = gradient_of(&layer.x, n) + region.start + i * row + j * pixel + f;
-                    Vec share = is_max ? unless(differs(winner, number), dy) : dy;
-                    store(dx, is_2x2 ? share : add(load(dx), share));
-                    number = add(number, splat(1));
+        FOR (r, layer.y.height)
+            FOR (c, layer.y.width) {
+                Region region = locate(is_2x2, &layer, r, c);
+                Index at = n * layer.y.example + (r * layer.y.width + c) * pixel;
+                FOR_VECTORS (f, pixel) {
+                    Vec dy = load(layer.y.gradient + at + f), number = zero();
+                    Vec winner = is_max ? load(layer.saved + at + f) : zero();
+                    if (layer.has_relu) dy = relu_gradient(load(layer.y.values + at + f), dy);
+                    if (!is_max) dy = divide(dy, splat((float)region.divisor));
+                    FOR (i, region.rows)
+                        FOR (j, region.columns) {
+                            float *dx = gradient_of(&layer.x, n) + region.start + i * row + j * pixel + f;
+                            Vec share = is_max ? unless(differs(winner, number), dy) : dy;
+                            store(dx, is_2x2 ? share : add(load(dx), share));
+                            number = add(number, splat(1));
+                        }
                 }
             }
-        }
     }
 }
 
-#define RUN(pass, is_max) (has_2x2_windows(layer) ? pass(is_max, true, *layer, call->batch) : pass(is_max, false, *layer, call->batch))
+#define RUN(pass, is_max) \
+    (has_2x2_windows(layer) ? pass(is_max, true, *layer, call->batch) : pass(is_max, false, *layer, call->batch))
 
 void max_pool_forward(const Call *call, const Layer *layer) { RUN(pool, true); }
 void max_pool_backward(const Call *call, const Layer *layer) { RUN(unpool, true); }

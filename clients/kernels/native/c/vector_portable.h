@@ -6,8 +6,8 @@ typedef struct {
 } Vec;
 
 /* A mask is a vector whose lanes are true or false. Only `either`, `choose` and `unless` may read it. */
-#define EACH_LANE(value) \
-    Vec result; \
+#define EACH_LANE(value)                            \
+    Vec result;                                     \
     FOR (i, LANES) result.lane[i] = (float)(value); \
     return result
 
@@ -41,5 +41,6 @@ INLINE void add_four_sums(float *to, const Vec *v) {
 }
 
 INLINE void transpose_eight(const Vec *from, Vec *to) {
-    FOR (i, LANES) FOR (j, LANES) to[i].lane[j] = from[j].lane[i];
+    FOR (i, LANES)
+        FOR (j, LANES) to[i].lane[j] = from[j].lane[i];
 }
