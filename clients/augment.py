@@ -81,14 +81,14 @@ class TrainingImageAugmenter:
     ) -> Tensor:
         """Move masks or maps as `apply` moves their images, and return other targets unchanged.
 
-        A crop pads them with 0, or with ignored pixels if the data has any.
+        A crop pads them with ignored pixels if the loss knows those, and otherwise with 0.
         """
         if targets.pixel_axes is None:
             return y
         plane = targets.pixel_axes[-2:]
         masks = y.reshape(*positions.shape, *targets.shape).movedim(plane, (-2, -1))
         moved = self.apply(masks, clients, first_step, positions)
-        if targets.has_masked_targets:
+        if targets.has_masked_targets or targets.ignores_padding:
             inside = self.apply(torch.ones_like(masks, dtype=torch.bool), clients, first_step, positions)
             moved = moved.where(inside, IGNORE_INDEX)
         return moved.movedim((-2, -1), plane).reshape(y.shape).contiguous()

@@ -51,6 +51,7 @@ class TargetSpec:
     has_integer_inputs : whether the features are integers, such as token ids.
     has_masked_targets : whether some targets are -100, which all losses and metrics ignore.
     input_shape : the shape of one example's features, which tells masks from other arrays.
+    ignores_padding : whether a crop pads a mask with -100 even if the data has no such targets.
 
     Examples
     --------
@@ -66,6 +67,7 @@ class TargetSpec:
     has_integer_inputs: bool = False
     has_masked_targets: bool = False
     input_shape: tuple[int, ...] = field(default=(), compare=False, repr=False)
+    ignores_padding: bool = field(default=False, repr=False)
 
     @property
     def kind(self) -> TargetKind:
@@ -133,7 +135,8 @@ class TargetSpec:
         masked = getattr(data, "has_masked_targets", False)
         shape = getattr(data, "target_shape", ())
         input_shape = tuple(getattr(data, "input_shape", ()))
-        return cls(shape, data.num_classes, np.dtype(features).kind == "i", masked, input_shape)
+        ignores_padding = getattr(data, "ignores_padding", False)
+        return cls(shape, data.num_classes, np.dtype(features).kind == "i", masked, input_shape, ignores_padding)
 
     if TYPE_CHECKING:  # Names of release 0.2.
         of = from_data

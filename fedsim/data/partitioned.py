@@ -43,6 +43,7 @@ class Partitioned:
     test_index : the `order` and `offsets` of each client's examples in `test`, or None if their owners are unknown.
     input_fields : the named arrays that a row of `x` consists of, if the inputs are a dict.
     has_masked_targets : whether some targets are -100, which the loss and the metrics ignore.
+    ignores_padding : whether a crop pads the masks with -100.
     clean_y : the right labels, if `y` has label noise.
     shift : the rotation and the noise that are applied when a row of `x` is read.
     domains : the domain of each example, if there are several.
@@ -69,6 +70,7 @@ class Partitioned:
     test_index: tuple[Ints, Ints] | None = field(default=None, kw_only=True)
     input_fields: InputFields | None = field(default=None, kw_only=True)
     has_masked_targets: bool = field(default=False, kw_only=True)
+    ignores_padding: bool = field(default=False, kw_only=True)
     clean_y: TargetArray | None = field(default=None, kw_only=True)
     shift: FeatureShift | None = field(default=None, kw_only=True)
     domains: ExampleDomains | None = field(default=None, kw_only=True)

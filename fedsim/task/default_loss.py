@@ -53,10 +53,10 @@ def adapt_loss(loss: Loss, targets: TargetSpec, class_axis: ClassAxis | None = N
     """Return the form of a loss that handles the targets' axes and their ignored values."""
     if type(loss) in (CrossEntropy, PixelCrossEntropy) and not targets.is_regression:
         if len(targets.shape) > 1:
-            return PixelCrossEntropy(class_axis=class_axis)
+            return PixelCrossEntropy(class_axis=class_axis or getattr(loss, "class_axis", None))
         if targets.has_masked_targets and not targets.shape:
             return MaskedCrossEntropy()
-    if type(loss) is Bce and targets.has_masked_targets:
+    if type(loss) is Bce and (targets.has_masked_targets or targets.ignores_padding):
         return MaskedBce(output_channels=loss.output_channels)
     if isinstance(loss, DiceLoss):
         return replace(loss, class_axis=class_axis, channel_axis=find_channel_axis(targets, class_axis))

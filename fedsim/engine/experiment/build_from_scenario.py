@@ -37,7 +37,7 @@ from fedsim.engine.experiment.components import Experiment, build_environment_in
 from fedsim.engine.experiment.privacy_plan import apply_budget, check_model_is_private
 from fedsim.engine.experiment.reported_metrics import explain_missing_metric
 from fedsim.engine.experiment.robustness import check_robust_rule, choose_attackers
-from fedsim.engine.experiment.task_choice import convert_targets_for_task, move_mask_channels
+from fedsim.engine.experiment.task_choice import convert_targets_for_task
 from fedsim.models import Model
 from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
@@ -52,7 +52,7 @@ from fedsim.scenario import Scenario, add_source_locations, hash_input_files
 from fedsim.scenario.checks.probe import explain_unsupported_probe
 from fedsim.scenario.plugins import explain_plugin_or_out_of_memory_error, reject_edited_plugins
 from fedsim.strategies.gossip import Gossip
-from fedsim.task import LearningTask, Loss, choose_default_loss
+from fedsim.task import Loss, choose_default_loss
 
 
 def compute_objective_weights(weights: str, num_examples: np.ndarray[Any, np.dtype[np.int64]]) -> Vector:
@@ -139,7 +139,7 @@ def convert_data_for_model(scenario: Scenario, data: ClientData) -> ClientData:
             f"model.name: {scenario.model.name} takes one array, but the inputs are a dict "
             f"({', '.join(data.input_fields.columns)}); use a custom model or `huggingface`, or give one array as x"
         )
-    data = move_mask_channels(scenario, convert_targets_for_task(scenario.task or LearningTask(), data))
+    data = convert_targets_for_task(scenario, data)
     if scenario.model.takes_token_ids and data.x.dtype != np.int64:
         raise ScenarioError(
             f"model.name: {scenario.model.name} takes token ids (int64), but the features of {scenario.data.dataset} "

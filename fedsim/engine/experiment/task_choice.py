@@ -41,14 +41,16 @@ from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.losses.dice import DiceLoss
 from fedsim.task.losses.elementwise import ElementwiseLoss
 from fedsim.task.losses.token_cross_entropy import TokenCrossEntropy
+from fedsim.task.masked_losses import PixelCrossEntropy
 from fedsim.task.metrics import find_builtin_metric
 from fedsim.task.output_check import TaskMismatchError, describe_shapes
 from fedsim.task.scoring import Scorer
 from fedsim.task.shapes import find_class_axes, fits_elementwise
 
 
-def convert_targets_for_task(task: LearningTask, data: Partitioned) -> Partitioned:
+def convert_targets_for_task(scenario: Scenario, data: Partitioned) -> Partitioned:
     """Return the data with the targets as the task reads them. Raise ScenarioError if their values do not fit."""
+    task = scenario.task or LearningTask()
     if task.ignore_index is not None:
         data = mask_ignored_targets(data, task.ignore_index)
     loss = task.loss or choose_default_loss(TargetSpec.from_data(data))
@@ -60,10 +62,18 @@ def convert_targets_for_task(task: LearningTask, data: Partitioned) -> Partition
         require_survival_targets(data, "task.loss")
     elif any(metric.supported_output_kinds == ("risk",) for metric in task.metrics or ()):
         require_survival_targets(data, "task.metrics")
-    return data
+    # Padding is no evidence of background, but user code may not expect ignored pixels.
+    can_ignore = not loss.is_custom and loss.model_output_kind != "numbers" and scenario.client.uses_built_in_training
+    if can_ignore and _crops(scenario) and TargetSpec.from_data(data).pixel_axes:
+        data = replace(data, ignores_padding=True)
+    return _move_mask_channels(scenario, data)
 
 
-def move_mask_channels(scenario: Scenario, data: Partitioned) -> Partitioned:
+def _crops(scenario: Scenario) -> bool:
+    return any(name.startswith("crop") for name in scenario.client.augment)
+
+
+def _move_mask_channels(scenario: Scenario, data: Partitioned) -> Partitioned:
     """Apply `layout: channels_last` to masks and maps, unless the model or the loss expects them as they are stored."""
     task, targets = scenario.task or LearningTask(), TargetSpec.from_data(data)
     if getattr(scenario.data, "layout", None) != "channels_last" or not targets.pixel_axes or task.class_axis == -1:
@@ -130,6 +140,10 @@ class TaskChoice:
             output = self.run_model(by_pixel)
             if output is not None and output.ndim > 2:
                 return by_pixel
+        if isinstance(loss, PixelCrossEntropy) and (output := self.run_model(loss)) is not None:
+            # The Fisher information is computed without targets, so it needs to be told the axis.
+            axes = find_class_axes(output.shape, self.trial_batch[1].shape, loss.class_axis)
+            return replace(loss, class_axis=axes[0]) if axes else loss
         return loss
 
     def _guess_loss(self) -> Loss:
@@ -166,17 +180,21 @@ class TaskChoice:
         self._check_keys()
         task = replace(self._given, loss=self.loss)
         if self.loss.is_custom and task.metrics is None and (output := self.run_model(self.loss)) is not None:
-            y = self.trial_batch[1]
-            names = self.loss.default_metric_names or self._match_loss(output).default_metric_names
-            unfit = [name for name in names if not self._scorer.fits(find_builtin_metric(name), output, y)]
-            # A stored run keeps its columns.
-            if unfit and not began_before_format(4):
-                names = tuple(name for name in names if name not in unfit)
-                text = f"left out {', '.join(unfit)}, which cannot compare {describe_shapes(output, y)}"
-                self._notes.append(("task.metrics", f"{text}; list the metrics that you want"))
-            task = replace(task, metrics=tuple(map(find_builtin_metric, names)))
+            task = replace(task, metrics=tuple(map(find_builtin_metric, self._choose_default_metrics(output))))
         with self.explaining_guess(ScenarioError):
             return task.fill_defaults(self._targets)
+
+    def _choose_default_metrics(self, output: Tensor) -> tuple[str, ...]:
+        if began_before_format(4):
+            # A stored run keeps its columns, which followed from the targets alone.
+            return choose_default_loss(replace(self._targets, input_shape=())).default_metric_names
+        y = self.trial_batch[1]
+        names = self.loss.default_metric_names or self._match_loss(output).default_metric_names
+        unfit = [name for name in names if not self._scorer.fits(find_builtin_metric(name), output, y)]
+        if unfit:
+            text = f"left out {', '.join(unfit)}, which cannot compare {describe_shapes(output, y)}"
+            self._notes.append(("task.metrics", f"{text}; list the metrics that you want"))
+        return tuple(name for name in names if name not in unfit)
 
     def _check_keys(self) -> None:
         targets = self._targets
@@ -188,8 +206,7 @@ class TaskChoice:
                 f"task.class_axis: is for masks, but a target has shape {targets.shape}; remove this key"
             )
         size = tuple(targets.shape[axis] for axis in targets.pixel_axes or ())
-        crops = any(name.startswith("crop") for name in self.scenario.client.augment)
-        if crops and size not in ((), targets.image_size) and not is_loading_saved_scenario():
+        if _crops(self.scenario) and size not in ((), targets.image_size) and not is_loading_saved_scenario():
             text = f"cannot crop targets of size {size} like their images of size {targets.image_size}"
             raise ScenarioError(f"client.augment: {text}; give them one size, or only flip")
 
@@ -227,7 +244,7 @@ class TaskChoice:
         task, targets = self.task, self._targets
         yield from self._notes
         if self._given.loss is None and (doubt := self._find_doubt()):
-            yield "task.loss", f"is unset, so {self.loss.kind} was guessed: {doubt}"
+            yield "task.loss", f"{self.loss.kind} is a guess: {doubt}"
         output = self.run_model(self.loss) if self._scorer.reads_masks and task.class_axis is None else None
         if output is not None and len(find_class_axes(output.shape, self.trial_batch[1].shape)) > 1:
             text = f"outputs of shape {tuple(output.shape)} are read with the classes last"
