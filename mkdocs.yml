@@ -67,6 +67,7 @@ nav:
       - Large datasets: how-to/large-datasets.md
       - how-to/custom-model.md
       - Custom loss and metrics: how-to/custom-loss-and-metrics.md
+      - Segmentation and survival: how-to/segmentation-and-survival.md
       - how-to/custom-strategy.md
       - Flower: how-to/flower.md
       - Migrate to fedsim: how-to/migrate.md
