@@ -58,12 +58,15 @@ class Workload:
 
     def scenario(self, data: Path, rounds: int, engine: Mapping[str, Any]) -> dict[str, Any]:
         """Return the workload as a scenario without evaluations between rounds."""
+        # `benchmarks.versions` runs this scenario in older releases, which lack the later keys.
+        defaults = asdict(type(self.model)())
+        model = {key: value for key, value in asdict(self.model).items() if key == "name" or value != defaults[key]}
         return {
             "name": "benchmark",
             "seed": 1,
             "rounds": rounds,
             "data": {"dataset": "npz", "path": str(data), "partition": {"kind": "natural", "column": "client"}},
-            "model": {key: list(v) if isinstance(v, tuple) else v for key, v in asdict(self.model).items()},
+            "model": {key: list(v) if isinstance(v, tuple) else v for key, v in model.items()},
             "client": {"local_epochs": 1, "batch_size": self.work.batch_size, "lr": self.work.lr},
             "participation": {"kind": "uniform", "size": self.cohort},
             "strategy": {"name": "fedavg"},

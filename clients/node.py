@@ -423,7 +423,7 @@ class PreparedTrainingTask:
         """Add the next `count` lanes to the reply, so that their updates can be freed before the task ends."""
         began = perf_counter()
         self._remaining = self._remaining or self.delivery.iterate_checked_lanes()
-        lanes = _skip_empty(islice(self._remaining, count))
+        lanes = islice(self._remaining, count)
         run_clients(lanes, self.hooks, self.reply_parts.add, more_follow=True)
         self.seconds += perf_counter() - began
 
@@ -438,7 +438,7 @@ class PreparedTrainingTask:
         """Train the clients, unless `lanes` has their results, and pass them through the pipeline."""
         if self.trained is not None:
             lanes = self._replay(self.trained)
-        run_clients(_skip_empty(self._remaining or self.delivery.iterate_checked_lanes(lanes)), self.hooks, deliver)
+        run_clients(self._remaining or self.delivery.iterate_checked_lanes(lanes), self.hooks, deliver)
         return self.delivery.outcome
 
     @cached_property
@@ -452,10 +452,6 @@ class PreparedTrainingTask:
         return splitter.split_into_lanes(
             self.task.params, delivery.clients_left_to_train, self.task.round, delivery.build_adjustments
         )
-
-
-def _skip_empty(lanes: Iterable[LaneResult]) -> Iterator[LaneResult]:
-    return (lane for lane in lanes if len(lane.clients))
 
 
 def collect_lanes_to_train_together(started_tasks: Iterable[PreparedTrainingTask]) -> list[Lane]:

@@ -110,17 +110,6 @@ class UpdateValidatingTrainer:
         """
         return (lane for lane in self.iterate_checked_lanes(lanes) if len(lane.clients))
 
-    def iterate_checked_lanes(self, lanes: Iterator[LaneResult] | None = None) -> Iterator[LaneResult]:
-        """Like `iterate_valid_lanes`, but also yield a lane that has no valid update left."""
-        trained = self._train_with_retries(self.clients_left_to_train, lanes)
-        while True:
-            began = perf_counter()
-            lane = next(trained, None)
-            self._train_s += perf_counter() - began
-            if lane is None:
-                return
-            yield self._validate_updates(lane, self._nan_clients)
-
     @property
     def outcome(self) -> ClientTrainingOutcome:
         """The failures, statistics and training time so far."""
@@ -140,39 +129,41 @@ class UpdateValidatingTrainer:
             alive &= ~lost
         return clients[alive], clients[alive & masks["nan"]]
 
-    def _train_with_retries(self, clients: Ids, ready: Iterator[LaneResult] | None) -> Iterator[LaneResult]:
-        """Train the clients in groups, and yield each group's result. Record the clients that fail.
-
-        If a group raises an error or times out, its clients are tried one at a time to find those that fail. The others
-        then train as if the failing clients had not been selected.
-        """
-        pending = [clients]
+    def iterate_checked_lanes(self, lanes: Iterator[LaneResult] | None = None) -> Iterator[LaneResult]:
+        """Like `iterate_valid_lanes`, but also yield a lane that has no valid update left."""
+        pending = [self.clients_left_to_train]
         while pending:
-            group = pending.pop(0)
-            num_trained = 0
+            began = perf_counter()
             try:
-                lanes = self.train_without_update_checks(group) if ready is None else ready
-                ready = None  # A generator that has raised cannot continue, so a retry trains new lanes.
-                while True:
-                    with enforce_deadline(self._compute_training_time_limit(len(group) - num_trained)):
+                if lanes is None:
+                    lanes = self.train_without_update_checks(pending[0])
+                if self.timeout_s is None:
+                    lane = next(lanes, None)
+                else:
+                    with enforce_deadline(self._compute_training_time_limit(len(pending[0]))):
                         lane = next(lanes, None)
-                    if lane is None:
-                        break
-                    yield lane
-                    num_trained += len(lane.clients)
             except Exception as error:
                 reraise_if_error_stops_run(error)
-                rest = group[num_trained:]  # The earlier lanes have been yielded.
-                # Custom training runs one client at a time, so the error belongs to the next client.
-                if self.custom_inputs is not None or len(rest) == 1:
-                    self._failures.append(_describe_client_failure(int(rest[0]), error))
-                    pending = [rest[1:], *pending] if len(rest) > 1 else pending
-                    continue
-                # A trial has no side effects, because all randomness is keyed.
-                healthy = [client for client in rest if self._try_training_client_alone(client)]
-                retry = np.array(healthy, np.int64)
-                # If the clients only fail together, they train one at a time.
-                pending = [*([retry] if len(healthy) < len(rest) else np.split(rest, len(rest))), *pending]
+                pending[1:1] = self._plan_retries(pending[0], error)
+                lane = None
+            self._train_s += perf_counter() - began
+            if lane is None:
+                lanes = None
+                del pending[0]
+            else:
+                pending[0] = pending[0][len(lane.clients) :]
+                yield self._validate_updates(lane, self._nan_clients)
+
+    def _plan_retries(self, rest: Ids, error: Exception) -> list[Ids]:
+        """Record which of the remaining clients fail, and return the groups in which the others train."""
+        # Custom training runs one client at a time, so the error belongs to the next client.
+        if self.custom_inputs is not None or len(rest) == 1:
+            self._failures.append(_describe_client_failure(int(rest[0]), error))
+            return [rest[1:]] if len(rest) > 1 else []
+        # A trial has no side effects, because all randomness is keyed.
+        healthy = [client for client in rest if self._try_training_client_alone(client)]
+        # If the clients only fail together, they train one at a time.
+        return [np.array(healthy, np.int64)] if len(healthy) < len(rest) else np.split(rest, len(rest))
 
     def _compute_training_time_limit(self, num_remaining: int) -> float | None:
         """Return the seconds that the next group of clients may take to train, or None without `client.timeout_s`."""

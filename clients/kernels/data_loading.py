@@ -79,9 +79,9 @@ class PerClientScratchMatrix:
 
     def get_rows(self, count: int) -> Tensor:
         """Return a reusable scratch matrix with `count` rows, one per client. Its contents are arbitrary."""
-        if count > len(self._rows):
+        if count > self._rows.shape[0]:
             self._rows = torch.empty((count, self._width), device=self._device)
-        return self._rows[:count]
+        return self._rows if count == self._rows.shape[0] else self._rows[:count]
 
 
 class ExampleSource(Protocol):

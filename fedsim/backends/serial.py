@@ -49,7 +49,8 @@ class SerialGrid(NodeGrid):
         started = self.prepare_tasks_for_batching(sent)
         lanes = self.host.lane_batcher.train(collect_lanes_to_train_together(started))
         names = list_sums_to_add_on_arrival(sent.tasks, self.host.trainer.layout.size)
-        replies = add_sums_on_arrival(finish_training_tasks(started, lanes), names)
+        finishing = finish_training_tasks(started, lanes)
+        replies = add_sums_on_arrival(finishing, names) if names else list(finishing)
         return CollectedReplies(replies, {"serial": perf_counter() - began} if replies else {})
 
     def submit_messages(self, batch: dict[str, Message]) -> None:

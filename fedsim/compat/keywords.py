@@ -18,8 +18,11 @@ def accept_old_keyword(function: Callable[..., Any], old: str, new: str) -> Call
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        for name in kwargs and kwargs.keys() & old_keywords.keys():
-            kwargs[old_keywords[name]] = kwargs.pop(name)
+        if not kwargs:
+            return function(*args)
+        if not old_keywords.keys().isdisjoint(kwargs):
+            for name in old_keywords.keys() & kwargs.keys():
+                kwargs[old_keywords[name]] = kwargs.pop(name)
         return function(*args, **kwargs)
 
     vars(call)["old_keywords"] = old_keywords

@@ -21,6 +21,8 @@ def forward_to_old_name(cls: type, old: str, new: str, method: Any, old_keywords
         return found if bind is None else bind(found, instance, type(instance))
 
     def call(self: object, /, *args: Any, **kwargs: Any) -> Any:
+        if getattr(type(self), old, None) is method:  # Nothing is patched.
+            return method(self, *args, **kwargs)
         target = look_up(self)
         if kwargs:
             target = accept_current_keywords(target, old_keywords)

@@ -114,16 +114,17 @@ def draw_random_bits(key: Key, *coordinates: npt.ArrayLike) -> U64:
     key : the seed, as `derive_rng_key` returns it.
     coordinates : one array of non-negative integers for each index of the tuple. The arrays are broadcast together.
     """
-    shape = np.broadcast_shapes(*(np.shape(c) for c in coordinates))
+    arrays = [np.asarray(coordinate, dtype=np.uint64) for coordinate in coordinates]
+    shape = np.broadcast(*arrays).shape
     state: Any
     if isinstance(key, np.ndarray):
         state, high = key
     else:
-        state, high = np.full((1,) * len(shape), key & 0xFFFFFFFFFFFFFFFF, dtype=np.uint64), np.uint64(key >> 64)
+        state, high = np.array(key & 0xFFFFFFFFFFFFFFFF, np.uint64, ndmin=len(shape)), np.uint64(key >> 64)
     # The hash relies on uint64 overflow, about which NumPy warns if a coordinate is a scalar.
     with np.errstate(over="ignore"):
-        for coordinate in coordinates:
-            state = _mix_bits(state + _GOLDEN * (np.asarray(coordinate, dtype=np.uint64) + high))
+        for coordinate in arrays:
+            state = _mix_bits(state + _GOLDEN * (coordinate + high))
     return np.broadcast_to(state, shape) if state.shape != shape else state
 
 
@@ -183,7 +184,7 @@ def draw_permutations(
     order = draw_random_bits(key, clients[:, None], np.reshape(epoch, (-1, 1)), indices[None, :]) >> np.uint64(1)
     if (counts != width).any():
         order[indices[None, :] >= counts[:, None]] = np.uint64(0xFFFFFFFFFFFFFFFF)
-    return np.argsort(order, axis=1, kind="stable").astype(np.int64, copy=False)
+    return order.argsort(axis=1, kind="stable").astype(np.int64, copy=False)
 
 
 _TWO_32 = float(2**32)

@@ -95,14 +95,16 @@ def _compute_request_coefficients(request: SumRequest, cohort: Cohort, width: in
         return np.zeros(width)  # Old model versions are neither deltas nor stored updates.
     assert request.of == DELTA, "a rule that requests sums of other arrays than deltas must set linear = False"
     coefficients, num_participants = np.zeros(width), len(cohort)
+    if request.over == "cohort" and request.stale is None:
+        coefficients[:num_participants] = request.fresh
+        return coefficients
     # If a client is in a buffer again, its stored update is by then the delta at the previous position.
     repeats = np.flatnonzero(cohort.clients[1:] == cohort.clients[:-1]) + 1
     if request.over == "cohort":
         coefficients[:num_participants] = request.fresh
-        if request.stale is not None:
-            stale = np.asarray(request.stale)
-            coefficients[num_participants + np.delete(cohort.clients, repeats)] = np.delete(stale, repeats)
-            coefficients[repeats - 1] += stale[repeats]
+        stale = np.asarray(request.stale)
+        coefficients[num_participants + np.delete(cohort.clients, repeats)] = np.delete(stale, repeats)
+        coefficients[repeats - 1] += stale[repeats]
         return coefficients
     coefficients[:num_participants] = request.fresh[cohort.clients]
     coefficients[repeats - 1] = 0.0  # Only a client's last delta counts.

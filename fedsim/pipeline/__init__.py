@@ -27,6 +27,8 @@ def run_clients(
     `lanes` trains as it is read, with `hooks.build_adjustments`. `deliver` adds to the server's sums, for example.
     """
     for lane in lanes:
+        if not len(lane.clients):
+            continue
         vectors = hooks.apply(lane)
         deliver(lane, vectors)
         hooks.store.write(lane, vectors, with_update=hooks.stores_update)

@@ -28,16 +28,14 @@ from torch import Tensor
 from fedsim.clients.batches import Batches, BatchSizes, draw_batches
 from fedsim.clients.device_arrays import view_array_as_tensor, view_tensor_as_array
 from fedsim.clients.kernels.base import Kernel, LaneResult
-from fedsim.clients.kernels.data_loading import LocalStepMinibatches, as_readonly_tensor, may_apply_random_transforms
+from fedsim.clients.kernels.data_loading import as_readonly_tensor, may_apply_random_transforms
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
 from fedsim.clients.kernels.lanes.stacked_mlp import (
     MlpTrainingStepper,
     MultiLaneCrossEntropy,
     detect_simd_width,
-    find_examples_left_over_by_simd,
 )
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
-from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
 from fedsim.core import Layout
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
@@ -239,6 +237,7 @@ class LazyLaneTrainingResults:
         """Return the indices of the next groups of clients (lanes) that can train in one batch, starting at `first`."""
         lane = self._lanes[first]
         size, rows, numbers = len(lane.params), 0, []
+        joinable = lane.kernel
         max_clients = MAX_PENDING_UPDATE_BYTES // (4 * size) if _get_lane_device(lane).type == "cpu" else lane.capacity
         for number in range(first, len(self._lanes)):
             lane = self._lanes[number]
@@ -248,7 +247,7 @@ class LazyLaneTrainingResults:
                 len(lane.params) != size
                 or rows > max_clients
                 or lane.has_max_clients
-                or not can_join_lanes(lane.kernel)
+                or not (lane.kernel is joinable or can_join_lanes(lane.kernel))
             ):
                 break
             numbers.append(number)
@@ -435,12 +434,9 @@ def _train_lanes_as_one_batch(
             )  # Each row holds the starting weights until its update replaces them.
         params = view_array_as_tensor(pool)
     order = joined.batches.client_order_by_step_count
-    # Only a CPU has the softmax remainders that `_MultiLaneTrainingStepper` reproduces.
-    stepper = (
-        _MultiLaneTrainingStepper(lead.layout, lanes if order is None else lanes[order])
-        if lead.device.type == "cpu"
-        else None
-    )
+    stepper = None
+    if lead.device.type == "cpu":  # Only a CPU has the softmax remainders that this loss reproduces.
+        stepper = MlpTrainingStepper(lead.layout, MultiLaneCrossEntropy(lanes=lanes if order is None else lanes[order]))
     adjustments = part[0].adjustments
     if adjustments.shift is not None:
         adjustments = replace(
@@ -485,9 +481,8 @@ class _MultiLaneExampleSource:
             batch_sizes = BatchSizes.from_sizes(
                 np.concatenate([batches.batch_sizes.select_clients(rows)[:, :steps] for batches, rows in drawn])
             )
-        self.batches = Batches(
-            np.concatenate([sampled.positions[rows, :steps, :padded_size] for sampled, rows in drawn]), batch_sizes
-        )
+        positions = [sampled.positions[rows, :steps, :padded_size] for sampled, rows in drawn]
+        self.batches = Batches(positions[0] if len(drawn) == 1 else np.concatenate(positions), batch_sizes)
 
     @property
     def example_counts(self) -> Integers:
@@ -516,31 +511,3 @@ class _MultiLaneExampleSource:
         x, y = parts[0] if len(parts) == 1 else map(torch.cat, zip(*parts, strict=True))
         index = as_readonly_tensor(inverse, x.device)
         return x.index_select(0, index), y.index_select(0, index)
-
-
-class _MultiLaneTrainingStepper:
-    """Takes local training steps for several groups of clients (lanes) that were joined into one batch.
-
-    `lanes` holds the group index of each client, in the order of the batch.
-    """
-
-    name = "stack"
-
-    def __init__(self, layout: Layout, lanes: Integers) -> None:
-        self._layout, self._lanes = layout, lanes
-        self._steppers: dict[tuple[int, int], MlpTrainingStepper] = {}
-
-    def step(
-        self, stacked: StackedClientParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings
-    ) -> Tensor:
-        """Take one local step for several groups of clients as one batch. Return each client's loss before the step."""
-        rows, padded_size = batch.x.shape[:2]
-        if (rows, padded_size) not in self._steppers:
-            width = detect_simd_width()
-            assert width is not None, "lanes are joined only if the SIMD width is known"
-            loss = MultiLaneCrossEntropy(
-                remainder_indices=find_examples_left_over_by_simd(self._lanes[:rows], padded_size, width),
-                simd_width=width,
-            )
-            self._steppers[rows, padded_size] = MlpTrainingStepper(self._layout, loss)
-        return self._steppers[rows, padded_size].step(stacked, batch, update)

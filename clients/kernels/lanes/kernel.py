@@ -138,11 +138,12 @@ class LaneKernel:
             for number, batch in enumerate(
                 self._iterate_local_steps(source, clients, batches, order, batches.round), 1
             ):
-                count = len(batch.x)
+                count = batch.x.shape[0]
                 active = (
                     stacked if count == len(clients) else stacked.select_first_clients(count)
                 )  # Finished clients are last.
-                losses[:count].add_(take_step(active, batch, update.for_local_step(number)))
+                step_losses = take_step(active, batch, update.for_local_step(number))
+                (losses if active is stacked else losses[:count]).add_(step_losses)
             rows = self._deltas.get_rows(len(clients)) if out is None else view_array_as_tensor(out)
             deltas, slots = self._extract_client_updates(stacked, rows)  # (C, d), (C, slots * d), most steps first
         original_order = slice(None) if order is None else np.argsort(order)  # the inverse of a permutation
@@ -212,7 +213,7 @@ class LaneKernel:
         for k, (first, size) in enumerate(zip(self.layout.offsets, self.layout.sizes, strict=False)):
             columns, shape = slice(first, first + size), self.layout.shapes[k]
             starts.append(flat[:, columns].view(-1, *shape))
-            weights.append(self._weights[k].get_rows(count).copy_(flat[:, columns]).view(-1, *shape))
+            weights.append(self._weights[k].get_rows(count).view(-1, *shape).copy_(starts[-1]))
             rows = [buffer.get_rows(count) for buffer in self._slots[k]]
             for slot, row in enumerate(rows):
                 # The buffer still holds the values of the previous lane.
@@ -243,10 +244,10 @@ class LaneKernel:
         self, stacked: StackedClientParameters, deltas: Tensor
     ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32] | None]:
         """Return each client's update (trained minus starting parameters) and its optimizer's state vectors, if any."""
-        parts = torch.split(deltas, list(self.layout.sizes), dim=1)
+        parts = deltas.split_with_sizes(self.layout.sizes, dim=1)
         for part, weight, start in zip(parts, stacked.weights, stacked.starts, strict=True):
-            # A parameter may be a scalar. `start` is (1, ...) if all clients started from the same model.
-            torch.sub(weight.unsqueeze(-1).flatten(1), start.unsqueeze(-1).flatten(1), out=part)
+            # `start` is (1, ...) if all clients started from the same model.
+            torch.sub(weight, start, out=part.view_as(weight))
         if not self._num_slots:
             return view_tensor_as_array(deltas), None
         slot_vectors = torch.cat(

@@ -21,7 +21,7 @@ scalar code.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from itertools import pairwise
 
@@ -117,15 +117,18 @@ class MultiLaneCrossEntropy(CrossEntropy):
     The results are bitwise identical to computing the loss for each group separately.
     """
 
-    # PyTorch processes `simd_width` examples per vector (SIMD) instruction. It may round the examples that are left
-    # over at the end of a group differently. `remainder_indices` lists these examples.
-
-    remainder_indices: Integers
-    simd_width: int
+    lanes: Integers
+    """The lane of each client, in the order of the batch."""
+    _remainders: dict[tuple[int, int], Integers] = field(default_factory=dict)
 
     def log_softmax(self, front: Tensor) -> Tensor:
         """Return the log-softmax of logits (classes, clients, batch), rounded as if each client group trained alone."""
-        return log_softmax(front, self.remainder_indices, self.simd_width)
+        _, rows, padded_size = front.shape
+        width = detect_simd_width()
+        assert width is not None, "lanes are joined only if the SIMD width is known"
+        if (rows, padded_size) not in self._remainders:
+            self._remainders[rows, padded_size] = find_examples_left_over_by_simd(self.lanes[:rows], padded_size, width)
+        return log_softmax(front, self._remainders[rows, padded_size], width)
 
 
 def log_softmax(front: Tensor, remainder: Integers, simd_width: int) -> Tensor:

@@ -300,7 +300,9 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             # Wait only if the evaluation could stop the run before the next round.
             self.report_background_evaluations(wait=self._can_evaluation_stop_run)
         # Checked again, because a loop may learn only from an evaluation whether its models are finite.
-        self.early_stopping = replace(self.early_stopping, finite=finite and (not due or self.is_model_finite()))
+        finite = finite and (not due or self.is_model_finite())
+        if finite != self.early_stopping.finite:
+            self.early_stopping = replace(self.early_stopping, finite=finite)
         timings = {name: value for name, value in values.items() if name.endswith("_s")}
         self.record_round_phase_timings({**timings, "updates_per_s": len(outcome.cohort) / values["round_s"]})
 
@@ -418,7 +420,9 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         Only the latest rounds are kept, so that memory use is bounded.
         """
         for name, value in seconds.items():
-            self.timing_history.setdefault(name, deque(maxlen=MAX_TIMINGS)).append(value)
+            if name not in self.timing_history:
+                self.timing_history[name] = deque(maxlen=MAX_TIMINGS)
+            self.timing_history[name].append(value)
 
     def call_and_record_duration(self, phase: str, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function, and add its duration to the timing metric `phase` of the current round, such as `send_s`."""

@@ -90,8 +90,11 @@ class CrossEntropy(Loss):
         logs, labels = self.log_softmax(front), y.unsqueeze(0)
         losses = logs.gather(0, labels).squeeze(0).mul_(scale).sum(1).neg_()
         softmax = logs.exp_()  # in place, because the losses are already computed
-        error = softmax.scatter_(0, labels, softmax.gather(0, labels).sub_(1.0)).mul_(scale)
-        return losses, error.permute(1, 2, 0)
+        if softmax.is_cpu:
+            softmax.scatter_(0, labels, -1.0, reduce="add")
+        else:
+            softmax.scatter_(0, labels, softmax.gather(0, labels).sub_(1.0))
+        return losses, softmax.mul_(scale).permute(1, 2, 0)
 
     def log_softmax(self, front: Tensor) -> Tensor:
         """Return the log-softmax over the classes of logits with the shape (classes, clients, batch)."""

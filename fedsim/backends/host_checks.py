@@ -1,0 +1,60 @@
+"""Check that a run's hosts round alike: they need its native library, and should have the same hardware."""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from fedsim.clients import gpu
+from fedsim.clients.kernels.native import library
+from fedsim.core import ScenarioError
+from fedsim.system.process_resources import get_processor_name
+
+
+class NativeLibraryError(ScenarioError):
+    """A process lacks the version of the native library with which the run trains."""
+
+
+def require_library(version: str | None, where: str) -> None:
+    """Raise NativeLibraryError unless this process has that version. A run without a version needs no library."""
+    found = None if version is None else library.describe_library()
+    if found != version:
+        problem = library.find_library_problem() or f"it has version {found}; install the run's release of fedsim there"
+        raise NativeLibraryError(f"client.kernel: {where} lacks version {version} of the native kernel: {problem}")
+
+
+def describe_hardware(device: str) -> dict[str, str]:
+    """Return this machine's architecture and processor, and its GPU if it trains on one."""
+    hardware = {"architecture": platform.machine(), "processor": get_processor_name()}
+    return hardware if device == "cpu" else hardware | {"gpu": gpu.get_gpu_name()}
+
+
+@dataclass
+class HardwareCheck:
+    """Collects the hosts' hardware, and warns of each further kind that may round differently.
+
+    `is_portable` says that the native library takes all local steps, so that the processor's model does not matter.
+    """
+
+    notice: Callable[..., None]
+    is_portable: bool
+    kinds: list[dict[str, str]] = field(default_factory=list)
+
+    def add(self, host: str, hardware: dict[str, str]) -> None:
+        """Record the hardware of a host that has started."""
+        # NumPy's sums depend on the architecture under any kernel.
+        parts = ["architecture"]
+        if "gpu" in hardware:
+            parts.append("gpu")
+        elif not self.is_portable:
+            parts.append("processor")
+        *known, own = (" ".join(kind.get(part, "") for part in parts) for kind in (*self.kinds, hardware))
+        if known and own not in known:
+            self.notice(
+                f"{host} has {own}, but another host has {known[0]}, so rounding may depend on where a client trains; "
+                "use machines of one kind for bitwise identical results",
+                kind="hardware",
+            )
+        if hardware not in self.kinds:
+            self.kinds.append(hardware)
