@@ -6,15 +6,17 @@ class, so that their results are bitwise identical.
 
 from __future__ import annotations
 
+import platform
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
 from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedsim.backends.host_checks import require_library
 from fedsim.clients import reproducible_numerics
 from fedsim.clients.asynchronous_node import BufferedAsyncNode
 from fedsim.clients.custom.kernel import CustomTrainingFactory
@@ -31,9 +33,11 @@ from fedsim.clients.training import Trainer
 from fedsim.clients.update_validation import FaultInjector
 from fedsim.core import ClientData, ClientHooks, LocalTrainingConfig, PersonalMethod, Reply, Task
 from fedsim.core.aggregation_requests import BUFFERS, DELTA, Vector
+from fedsim.core.client_hooks import STEP_METHODS, overrides
 from fedsim.pipeline.hook_list import HookList
 from fedsim.system.remote_checkpoint_folder import call_node_with_remote_checkpoint
 from fedsim.task import LearningTask
+from fedsim.task.losses.cross_entropy import CrossEntropy
 
 if TYPE_CHECKING:
     from flwr.app import RecordDict
@@ -63,6 +67,7 @@ class HostSettings:
     buffered : whether the server is asynchronous, with a buffer of updates.
     evaluation_batch : the number of examples in an evaluation batch.
     personal : the personalization method.
+    library : the build of the native library that a host on a CPU must have, if it trains with it.
     """
 
     model: Any
@@ -83,6 +88,15 @@ class HostSettings:
     buffered: bool = False
     personal: PersonalMethod | None = None
     client_weights: Vector | None = None
+    library: str | None = None
+
+    @property
+    def is_portable(self) -> bool:
+        """Whether the native library takes all local steps, which then give the same bits on any processor."""
+        has_own_loss = self.task is not None and self.task.loss == CrossEntropy()
+        is_plain = self.work.optimizer == "sgd" and not (self.work.nesterov or self.work.clip_norm or self.personal)
+        has_step_hooks = any(overrides(hook, *STEP_METHODS) for hook in self.client_hooks)
+        return self.library is not None and has_own_loss and is_plain and not has_step_hooks
 
 
 class Host:
@@ -91,6 +105,8 @@ class Host:
     def __init__(self, plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> None:
         # MKL fixes its code path at the first matrix product, so this must come first.
         reproducible_numerics.set_reproducible_numerics()
+        if plan.device == "cpu":
+            require_library(plan.library, f"a host on {platform.node()}")
         self.plan = plan
         self.num_examples = data.num_examples
         self._data = data
@@ -111,6 +127,15 @@ class Host:
             self.nodes[index] = kind(
                 index, trainer, store, plan.faults, plan.work.timeout_s, self.hooks, self.device, self._evaluator
             )
+
+    @cached_property
+    def without_library(self) -> Host:
+        """A host of the same nodes that trains with PyTorch. It has none of their state."""
+        if self.plan.library is None:
+            return self
+        return Host(
+            replace(self.plan, work=replace(self.plan.work, kernel="torch"), library=None), self._data, [*self.nodes]
+        )
 
     def _build_trainer(self, work: LocalTrainingConfig) -> Trainer:
         plan = self.plan

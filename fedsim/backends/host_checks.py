@@ -5,20 +5,32 @@ from __future__ import annotations
 import platform
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import cache
 
 from fedsim.clients import gpu
-from fedsim.clients.kernels.native import library
+from fedsim.clients.kernels.native import build, library
 from fedsim.core import ScenarioError
 from fedsim.system.process_resources import get_processor_name
+
+# A checkout may be edited while a study runs, but the process keeps the library that it has loaded.
+_hash_sources = cache(build.hash_sources)
 
 
 class NativeLibraryError(ScenarioError):
     """A process lacks the version of the native library with which the run trains."""
 
 
+def describe_build() -> str | None:
+    """Return the usable library's version and the hash of its sources, as `version+hash`."""
+    version = library.describe_library()
+    return version and f"{version}+{_hash_sources()}"
+
+
 def require_library(version: str | None, where: str) -> None:
-    """Raise NativeLibraryError unless this process has that version. A run without a version needs no library."""
-    found = None if version is None else library.describe_library()
+    """Raise NativeLibraryError unless this process has a stored run's version, or a driver's `describe_build()`."""
+    if version is None:
+        return
+    found = describe_build() if "+" in version else library.describe_library()
     if found != version:
         problem = library.find_library_problem() or f"it has version {found}; install the run's release of fedsim there"
         raise NativeLibraryError(f"client.kernel: {where} lacks version {version} of the native kernel: {problem}")

@@ -16,6 +16,7 @@ from zipfile import BadZipFile
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.backends.host_checks import require_library
 from fedsim.clients.gossip.state import compare_with_old_release
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import resolve_path
@@ -147,6 +148,7 @@ def _rerun_rounds_and_compare(
     if (complete_rounds := count_complete_rounds(rows)) < first.round:
         message = f"{ROUNDS_FILE}: has only {complete_rounds} complete rounds; verification needs {first.round}"
         return ReproducibilityCheckResult(None, None, (), (*checkpoint_errors, message))
+    require_library(past.library, f"{folder} cannot be verified, because this machine")
     temporary = Path(tempfile.mkdtemp(prefix="fs-verify-"))
     try:
         scenario = _build_verification_scenario(past.scenario, last.round, temporary)

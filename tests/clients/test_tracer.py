@@ -10,6 +10,8 @@ from torch.nn import functional
 
 from fedsim.clients.kernels.tracing import table as ops
 from fedsim.clients.kernels.tracing.tracer import trace_table
+from fedsim.clients.training import Trainer
+from fedsim.core import LocalTrainingConfig
 from fedsim.models.cnn import Cnn
 from fedsim.models.lenet import LeNet
 from fedsim.models.mlp import Mlp
@@ -17,6 +19,8 @@ from fedsim.models.mlp_dropout import MlpDropout
 from fedsim.models.resnet18_gn import ResNet18
 from fedsim.models.resnet20 import ResNet20
 from fedsim.models.vgg11 import Vgg11
+from tests.clients.fakes import ragged
+from tests.clients.test_own_modules import Written
 
 SHAPE = (3, 12, 14)
 
@@ -193,6 +197,49 @@ def test_a_changed_layer_is_named(change):
 def test_a_global_hook_is_refused():
     with nn.modules.module.register_module_forward_hook(lambda *_: None), pytest.raises(ops.UnsupportedError):
         trace_table(nn.Linear(2, 2), (2,))
+
+
+class Apply(nn.Module):
+    def __init__(self, function):
+        super().__init__()
+        self.function = function
+
+    def forward(self, x):
+        return self.function(x)
+
+
+def choose_kernel(family, middle, kernel="torch", hook=None):
+    def make(_, classes):
+        first = (nn.Conv2d(1, 2, 3), nn.Flatten()) if family == "convolution" else (nn.Flatten(), nn.Linear(16, 8))
+        module = nn.Sequential(
+            *first, Apply(middle), nn.Tanh() if family == "dense" else nn.ReLU(), nn.Linear(8, classes)
+        )
+        if hook:
+            module[-1].weight.register_hook(hook)
+        return module
+
+    return Trainer(Written(make=make), LocalTrainingConfig(kernel=kernel), ragged((1, 4, 4)), 0).kernel_choice.kernel
+
+
+@pytest.mark.parametrize("family", ["stack", "dense", "convolution"])
+def test_no_kernel_drops_a_backward_pass_that_is_idle_on_the_trial_batch(family):
+    assert choose_kernel(family, lambda x: x) == family
+    assert choose_kernel(family, Clip.apply, "auto").endswith("sequential")
+    assert choose_kernel(family, lambda x: x, "auto", lambda g: g.clamp(-1e3, 1e3)).endswith("sequential")
+
+
+@pytest.mark.parametrize(
+    ("family", "middle", "kernel"),
+    [
+        ("stack", lambda x: x.contiguous() * 1.0, "stack"),
+        ("stack", lambda x: x.clone(), "vmap"),
+        ("dense", lambda x: x.contiguous(), "vmap"),
+        ("convolution", lambda x: x / 2, "convolution"),
+        ("convolution", lambda x: x / x.size(1), "tuned_sequential"),
+    ],
+)
+def test_the_pytorch_kernels_take_only_the_spellings_of_their_release(family, middle, kernel):
+    assert choose_kernel(family, middle) == kernel
 
 
 def test_submodules_that_run_once_know_their_values():

@@ -17,6 +17,7 @@ from flwr.clientapp import ClientApp
 
 from fedsim.backends import flower_arrays, flower_records
 from fedsim.backends.host import Host
+from fedsim.backends.host_checks import NativeLibraryError, describe_hardware, require_library
 from fedsim.clients.node import Node
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder, call_node_with_remote_checkpoint
@@ -63,19 +64,18 @@ class NodeClientApp(ClientApp):
         """
         content = message.content
         if flower_records.ACTION_RECORD in content:
-            action, _, _ = flower_records.decode_node_command(content)
+            action, values, _ = flower_records.decode_node_command(content)
             if action == PARTITION_QUERY:
-                config = context.node_config
-                files = [[list(file.key), file.role, file.path, file.sha256] for file in self.get_input_files(context)]
-                description = {
-                    "files": files,
-                    "part": config.get("partition-id", NO_PARTITION),
-                    "parts": config.get("num-partitions", 0),
-                }
+                description = self._describe_node(context, values.get("library"))
                 return Message(flower_records.encode_node_command(PARTITION_QUERY, description), reply_to=message)
         # The grid adds this record for routing, so remove it before the node sees the message.
-        index = int(str(content.config_records.pop(NODE_RECORD)["index"]))
+        routing = content.config_records.pop(NODE_RECORD)
+        index = int(str(routing["index"]))
         host = self.get_host(context)
+        if routing.get("library"):
+            require_library(str(routing["library"]), "this SuperNode")
+        elif "library" in routing:
+            host = host.without_library
         node = host.nodes[index]
         _load_client_state(node, context)
         if flower_records.ACTION_RECORD in content:
@@ -87,6 +87,20 @@ class NodeClientApp(ClientApp):
         for key, part in node.store.list_named_parts():
             context.state[key] = flower_arrays.build_array_record(**part.snapshot())
         return Message(reply, reply_to=message)
+
+    def _describe_node(self, context: Context, library: str | None) -> dict[str, Any]:
+        part = context.node_config.get("partition-id", NO_PARTITION)
+        description = {
+            "part": part,
+            "parts": context.node_config.get("num-partitions", 0),
+            "hardware": describe_hardware("cpu"),
+        }
+        try:
+            require_library(library, f"the SuperNode with partition-id {part}")
+        except NativeLibraryError as error:
+            return description | {"library_problem": str(error)}
+        files = [[list(file.key), file.role, file.path, file.sha256] for file in self.get_input_files(context)]
+        return description | {"files": files, "library": library}
 
 
 def _load_client_state(node: Node, context: Context) -> None:

@@ -20,6 +20,8 @@ from flwr.supercore.task_identity import TaskIdentity
 from fedsim.backends import flower_records
 from fedsim.backends.flower.client_app import NODE_RECORD, PARTITION_QUERY, TIMING_RECORD
 from fedsim.backends.grid import HostLostError, NodeGrid, NoticeCallback
+from fedsim.backends.host import HostSettings
+from fedsim.backends.host_checks import HardwareCheck, NativeLibraryError
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.errors import ClusterLostError, InputsChangedError
 
@@ -49,6 +51,7 @@ class FlowerGrid(NodeGrid):
         node's task cannot simply be sent again.
     check_alive : a callback that raises an error if the process that runs the nodes has ended.
     inputs : the server's input files. Nodes that load their own data must have identical files.
+    plan : the server's settings for hosts. Nodes that derive their own must train with the same library, or with none.
     """
 
     max_attempts = 3
@@ -63,6 +66,7 @@ class FlowerGrid(NodeGrid):
         notice: NoticeCallback | None = None,
         training: str = "",
         inputs: Sequence[HashedInputFile] = (),
+        plan: HostSettings | None = None,
     ) -> None:
         identity = TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id
         super().__init__(num_nodes, notice)
@@ -73,6 +77,9 @@ class FlowerGrid(NodeGrid):
         self.training = training
         self.check_alive = check_alive
         self.inputs = inputs
+        self._library = None if plan is None else plan.library
+        self._routing = {} if plan is None else {"library": plan.library or ""}
+        self._hardware = HardwareCheck(self.notice, plan is not None and plan.is_portable)
         self._in_flight: dict[str, _PendingNodeRequest] = {}
         self._waiting: deque[_PendingNodeRequest] = deque()
         self._num_partitions = num_nodes
@@ -97,7 +104,7 @@ class FlowerGrid(NodeGrid):
             self._seen.update(new)
             for flower_id in new:
                 question = Message(
-                    flower_records.encode_node_command(PARTITION_QUERY, {}),
+                    flower_records.encode_node_command(PARTITION_QUERY, {"library": self._library}),
                     dst_node_id=flower_id,
                     message_type=MessageType.QUERY,
                 )
@@ -109,6 +116,8 @@ class FlowerGrid(NodeGrid):
                     fields = flower_records.decode_node_command(reply.content)[1]
                     self._register_supernode(flower_id, int(fields["part"]), int(fields["parts"]))
                     self._check_input_files_match(int(fields["part"]), fields.get("files", ()))
+                    if flower_id in self._flower_ids.values():
+                        self._check_rounding(fields)
                 elif reply.error.code not in LOST_NODE_CODES:
                     raise ClusterLostError(f"a SuperNode failed to report its partition-id: {reply.error.reason}")
             now = time.monotonic()
@@ -134,6 +143,14 @@ class FlowerGrid(NodeGrid):
         self._num_partitions = min(parts or self.num_nodes, self.num_nodes)
         if part < self._num_partitions:
             self._flower_ids.setdefault(part, flower_id)  # if two claim the same partition, the first keeps it
+
+    def _check_rounding(self, fields: Mapping[str, Any]) -> None:
+        where = f"the SuperNode with partition-id {fields['part']}"
+        if fields.get("library") != self._library:
+            outdated = f"client.kernel: {where} has a fedsim without the native kernel; install the server's release"
+            raise NativeLibraryError(fields.get("library_problem", outdated))
+        if "hardware" in fields:
+            self._hardware.add(where, fields["hardware"])
 
     def _check_input_files_match(self, part: int, files: Sequence[Sequence[Any]]) -> None:
         """Raise an error if a Flower SuperNode has read other input files, such as data files, than the server."""
@@ -166,7 +183,7 @@ class FlowerGrid(NodeGrid):
                 self._waiting.append(request)
                 continue
             busy.add(part)
-            request.content[NODE_RECORD] = ConfigRecord({"index": request.node})
+            request.content[NODE_RECORD] = ConfigRecord({"index": request.node, **self._routing})
             messages.append(Message(request.content, dst_node_id=self._flower_ids[part], message_type=request.kind))
             sent.append(request)
         if messages:
@@ -276,7 +293,7 @@ class FlowerGrid(NodeGrid):
 
     def describe_backend_settings(self) -> dict[str, Any]:
         """Return the backend's name, the number of nodes and the training method."""
-        return {"kind": "flower", "nodes": self.num_nodes, "training": self.training}
+        return {"kind": "flower", "nodes": self.num_nodes, "training": self.training, "hardware": self._hardware.kinds}
 
     def close(self) -> None:
         """Do nothing, because Flower itself shuts down the processes that train the clients."""

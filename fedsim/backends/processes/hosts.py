@@ -19,6 +19,7 @@ from fedsim.backends import worker_pool_grid
 from fedsim.backends.grid import NoticeCallback
 from fedsim.backends.heartbeat import WAIT_NOTICE_S, HeartbeatTimer
 from fedsim.backends.host import HostSettings
+from fedsim.backends.host_checks import NativeLibraryError
 from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.backends.processes.transport import PickledValueWithArrays, SharedMemoryPacker
 from fedsim.backends.shared_memory import SharedMemoryReader
@@ -115,8 +116,12 @@ class WorkerProcessPool:
         # Fork all hosts before waiting for any, so that they start in parallel.
         self.processes = [self._fork_worker_process(host) for host in range(len(nodes_of))]
         self.training = ""
-        for host in range(len(nodes_of)):
-            self.training = self._wait_for_host_startup(host)
+        try:
+            for host in range(len(nodes_of)):
+                self.training = self._wait_for_host_startup(host)
+        except NativeLibraryError:  # The run may start again with PyTorch.
+            self.close()
+            raise
 
     def name(self, host: int) -> str:
         """Return the name of a worker process for log messages, such as `host-1 (nodes 1, 3)`."""

@@ -14,6 +14,7 @@ from ray.experimental import internal_kv
 
 from fedsim.backends.heartbeat import HEARTBEAT_S
 from fedsim.backends.host import PublishedModels
+from fedsim.backends.host_checks import describe_hardware
 from fedsim.backends.host_worker import Worker
 from fedsim.backends.ray import version_check
 from fedsim.backends.ray.transport import ObjectStorePacker
@@ -37,14 +38,21 @@ class HostActor(Worker):
         except Exception as error:  # Ray would drop the type of an error in a constructor.
             self._failure = error
 
-    def report_startup(self) -> tuple[str, int, str, int]:
+    def report_startup(self) -> tuple[str, int, str, int, dict[str, str]]:
         """Confirm that this Ray actor has started, or raise the error that prevented its start.
 
-        Return a description of how the actor trains clients, its process id, Ray's id of its machine, and the free RAM.
+        Return how the actor trains clients, its process id, Ray's id of its machine, the free RAM and the hardware.
         """
         if self._failure is not None:
             raise self._failure
-        return self.host.trainer.describe(), os.getpid(), ray.get_runtime_context().get_node_id(), self._free_ram
+        machine = ray.get_runtime_context().get_node_id()
+        return (
+            self.host.trainer.describe(),
+            os.getpid(),
+            machine,
+            self._free_ram,
+            describe_hardware(self.host.plan.device),
+        )
 
     def can_read_shared_memory(self, shared_ref: SharedArrayRef, expected: bytes) -> bool:
         """Return whether this actor can read the test bytes that the driver has written to its shared memory."""

@@ -55,6 +55,10 @@ class RayGrid(WorkerPoolGrid):
             notice=self.notice,
         )
 
+    def describe_backend_settings(self) -> dict[str, Any]:
+        """Add the kinds of hardware that the hosts have reported."""
+        return super().describe_backend_settings() | {"hardware": self.hosts.hardware.kinds}
+
     def _wait_for_job_result(self, job: WorkerRoundJob) -> Any:
         """Wait for a Ray actor to finish its work for a round, and return the result.
 

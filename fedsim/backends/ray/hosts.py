@@ -19,6 +19,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from fedsim.backends import worker_pool_grid
 from fedsim.backends.grid import NoticeCallback
 from fedsim.backends.heartbeat import WAIT_NOTICE_S, HeartbeatTimer
+from fedsim.backends.host_checks import HardwareCheck, NativeLibraryError
 from fedsim.backends.processes.transport import PickledValueWithArrays, SharedMemoryPacker
 from fedsim.backends.ray import cluster as ray_cluster
 from fedsim.backends.ray import version_check
@@ -101,8 +102,13 @@ class RayActorPool:
         self._departed_before: dict[int, int] = {}
         self.actors = [self._start_actor(host) for host in range(len(nodes_of))]
         self.training = ""
-        for host in range(len(nodes_of)):
-            self.training = self._wait_for_host_startup(host)
+        self.hardware = HardwareCheck(notice, plan.is_portable)
+        try:
+            for host in range(len(nodes_of)):
+                self.training = self._wait_for_host_startup(host)
+        except NativeLibraryError:  # The run may start again with PyTorch, and then needs these hosts' resources.
+            self.close()
+            raise
 
     def name(self, host: int) -> str:
         """Return the name of a Ray actor for log messages, such as `host-1 (nodes 1, 3)`."""
@@ -252,12 +258,13 @@ class RayActorPool:
         began = last_notice = time.monotonic()
         while True:
             try:
-                training, process, node, free = ray.get(reference, timeout=1.0)
+                training, process, node, free, hardware = ray.get(reference, timeout=1.0)
                 self._pid_and_node_id[host] = (process, node)
                 # The first host on a machine measures before the others have allocated anything.
                 self._free_ram[node] = max(free, self._free_ram.get(node, 0))
                 self._check_software_versions(host, node)
                 self._check_shared_memory_access(host, node)
+                self.hardware.add(self.name(host), hardware)
                 return str(training)
             except GetTimeoutError:
                 pass

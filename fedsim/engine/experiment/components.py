@@ -15,6 +15,7 @@ from flwr.app import RecordDict
 from fedsim.attacks.base import ReportAttack
 from fedsim.backends import flower_records
 from fedsim.backends.host import HostSettings
+from fedsim.backends.host_checks import describe_build
 from fedsim.clients import gpu, reproducible_numerics
 from fedsim.clients.custom.kernel import CustomTrainingFactory
 from fedsim.clients.custom.user_training_class import UserClassTrainingFactory
@@ -23,6 +24,7 @@ from fedsim.clients.evaluation_batch_size import DEFAULT_BATCH_SIZE
 from fedsim.clients.gossip.node import GossipNode
 from fedsim.clients.gossip.state import GossipSettings
 from fedsim.clients.hooks import assemble_hooks
+from fedsim.clients.kernels.native.library import describe_library
 from fedsim.clients.kernels.native.selection import refuse_if_required
 from fedsim.clients.node import Node
 from fedsim.clients.personal.trainer import create_trainer
@@ -410,6 +412,11 @@ class Experiment:
             return create_trainer(*settings, "cpu", loss, self.custom_local_training, scenario.personalization)
 
     @cached_property
+    def native_library(self) -> str | None:
+        """The version of the native library, if clients train with it on a CPU."""
+        return describe_library() if self.trainer.kernel_choice.kernel == "native" else None
+
+    @cached_property
     def _client_work(self) -> LocalTrainingConfig:
         attack = self.scenario.attack
         poisons = attack is not None and attack.defines("poison_batch")
@@ -630,7 +637,9 @@ class Experiment:
             faults = replace(faults, crash=0.0, message_loss=0.0)  # The schedule already leaves these updates out.
         return HostSettings(
             model=self.scenario.model,
-            work=self._client_work,
+            # A host may have the library although this process lacks it.
+            work=self._client_work if self.native_library else replace(self._client_work, kernel="torch"),
+            library=self.native_library and describe_build(),
             seed=self.scenario.seed,
             device=device or self.device,
             deterministic=requires_deterministic_gpu_kernels(self.scenario.engine),

@@ -49,7 +49,15 @@ def open_flower_grid(
     num_nodes, stateful = experiment.num_nodes, experiment.has_client_state
     training = experiment.trainer.describe()
     if link is not None:
-        yield FlowerGrid(link, num_nodes, stateful=stateful, notice=notice, training=training, inputs=experiment.inputs)
+        yield FlowerGrid(
+            link,
+            num_nodes,
+            stateful=stateful,
+            notice=notice,
+            training=training,
+            inputs=experiment.inputs,
+            plan=experiment.build_host_plan(),
+        )
         return
     with open_flower_simulation(
         experiment.build_host_plan(), experiment.data, num_nodes, folder / "ray.log", notice

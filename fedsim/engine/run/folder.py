@@ -251,6 +251,8 @@ class PreviousRun:
     """The format of the run folder when the run began. None stands for the current one."""
     frozen_weights: FrozenWeightsHash | None = None
     """The hash of the model's frozen weights when the run began."""
+    library: str | None = None
+    """The version of the native library that the run needs, if any."""
 
     @property
     def began_in_old_format(self) -> bool:
@@ -320,6 +322,7 @@ def write_run_metadata(
     home: Path | None = None,
     frozen: FrozenWeightsHash | None = None,
     kernel: str | None = None,
+    library: str | None = None,
 ) -> None:
     """Write a run's metadata file (.run.json), which `fedsim resume` reads.
 
@@ -329,6 +332,7 @@ def write_run_metadata(
     ----------
     home : if the run executes on another machine, the path to which its folder will be copied.
     kernel : the name of the implementation of local training that the run uses on a CPU.
+    library : the version of the native library, if that is the kernel.
     """
     first_format, kernel_rules = RUN_FORMAT.version, KERNEL_RULES
     with suppress(*METADATA_ERRORS):
@@ -343,6 +347,7 @@ def write_run_metadata(
         "scenario": to_mapping(scenario),
         "scenario_hash": hash,
         "cpu_kernel": kernel,
+        "native_library": library,
         "kernel_rules": kernel_rules,
         **({} if frozen is None else {"frozen_weights": asdict(frozen)}),
         "inputs": [asdict(i) for i in inputs],
@@ -364,6 +369,7 @@ class RunMetadata:
     frozen : the hash of the model's frozen weights. None if there are none, or if release 0.1 or 0.2 wrote the file.
     kernel : the implementation of local training that the run uses on a CPU. None if it was not recorded.
     kernel_rules : the version of the rules for choosing kernels when the run began.
+    library : the version of the native library, if the run trains with it.
     """
 
     run: str
@@ -375,6 +381,7 @@ class RunMetadata:
     frozen: FrozenWeightsHash | None = None
     kernel: str | None = None
     kernel_rules: int = KERNEL_RULES
+    library: str | None = None
 
     @classmethod
     def read(cls, folder: Path) -> RunMetadata:
@@ -404,12 +411,13 @@ class RunMetadata:
             None if frozen is None else FrozenWeightsHash(str(frozen["sha256"]), str(frozen["built_with"])),
             metadata.get("cpu_kernel"),
             int(metadata.get("kernel_rules", 1)),
+            metadata.get("native_library"),
         )
 
     @property
     def rules(self) -> NumericRules:
         """The numeric rules with which the run began."""
-        rules = RULES_BY_FORMAT[self.first_format]
+        rules = RULES_BY_FORMAT[self.first_format] & NumericRules(native=self.kernel == "native")
         if self.kernel_rules < KERNEL_RULES:
             return replace(rules & KERNELS_OF_0_3, tuned_convolutions=self.kernel in TUNED_KERNELS)
         return rules
@@ -514,6 +522,7 @@ def read_previous_run(folder: Path) -> PreviousRun:
         bug_fix_warnings=tuple(metadata.describe_bug_fixes_since_run(now)),
         first_format=metadata.first_format,
         frozen_weights=metadata.frozen,
+        library=metadata.library,
     )
 
 

@@ -10,6 +10,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.backends.host_checks import require_library
 from fedsim.backends.processes.fork_server_prestart import prestart_fork_server
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
@@ -347,6 +348,7 @@ def open_existing_run(
             yield Run(previous.run_id, folder.path.absolute(), store, summary)
             return
         require_cuda_if_requested(scenario.engine)
+        require_library(previous.library, f"{folder.path} cannot be resumed, because this machine")
         with loading_saved_scenario(first_format=previous.first_format):
             # The caller's `data` has today's reading of the files.
             experiment = build_experiment(scenario, None if previous.began_in_old_format else data, previous.inputs)

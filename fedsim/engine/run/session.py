@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy.typing as npt
 
-from fedsim.backends.grid import HostLostError
+from fedsim.backends.grid import HostLostError, NodeGrid
+from fedsim.backends.host_checks import NativeLibraryError
 from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 from fedsim.clients import gpu, reproducible_numerics
 from fedsim.clients.gossip.node import OWN_MODELS
@@ -214,11 +215,7 @@ class RunSession:
             self.folder.path / SCENARIO_FILE,
             (format_scenario_header(self.experiment, self.scenario_hash) + text).encode(),
         )
-        inputs, frozen = self.experiment.inputs, hash_frozen_weights(self.experiment)
-        kernel = self.experiment.trainer.kernel_choice.kernel
-        write_run_metadata(
-            self.folder.path, self.run_id, self.scenario, self.scenario_hash, inputs, self.destination, frozen, kernel
-        )
+        self._write_metadata()
         copy_plugin_sources(self.folder, self.scenario)
         (self.folder.path / CLIENT_MODELS_FILE).unlink(
             missing_ok=True
@@ -264,6 +261,40 @@ class RunSession:
             raise error
         return summary
 
+    def _write_metadata(self) -> None:
+        experiment = self.experiment
+        write_run_metadata(
+            self.folder.path,
+            self.run_id,
+            self.scenario,
+            self.scenario_hash,
+            experiment.inputs,
+            self.destination,
+            hash_frozen_weights(experiment),
+            experiment.trainer.kernel_choice.kernel,
+            experiment.native_library,
+        )
+
+    def _open_backend(self, stack: ExitStack) -> NodeGrid:
+        """Start the hosts. If one lacks the native library, a new `auto` run starts them again with PyTorch."""
+        notice, work = self._log_message_as_run_event, self.scenario.client
+        backend = open_training_backend(
+            self.experiment, self.folder.path, self.ray, notice, self.flower, self.fork_server
+        )
+        try:
+            grid = stack.enter_context(backend)
+        except NativeLibraryError as error:
+            if not self.is_new or work.kernel == "native":
+                raise
+            notice(f"{error}. All hosts train with PyTorch, which is slower", kind="kernel")
+            self.scenario = replace(self.scenario, client=replace(work, rules=replace(work.rules, native=False)))
+            self.experiment = replace(self.experiment, scenario=self.scenario)
+            self._write_metadata()
+            return self._open_backend(stack)
+        if (problem := self.experiment.trainer.library_problem) and grid.device == "cpu":
+            notice(f"this run trains with PyTorch, which is slower, because {problem}", kind="kernel")
+        return grid
+
     def _open_backend_and_train(self, shutdown: ExitStack) -> Suspendable[str]:
         """Start the workers, run the training rounds, and return the run's status, such as "completed".
 
@@ -271,16 +302,7 @@ class RunSession:
         when the caller closes `shutdown`, an `ExitStack`.
         """
         with ExitStack() as stack:
-            grid = stack.enter_context(
-                open_training_backend(
-                    self.experiment,
-                    self.folder.path,
-                    self.ray,
-                    self._log_message_as_run_event,
-                    self.flower,
-                    self.fork_server,
-                )
-            )
+            grid = self._open_backend(stack)
             requested, self.device = self.device, grid.get_device_name()
             if requested != "cpu":
                 self._check_versions_against_checkpoint(["device"])
@@ -540,6 +562,7 @@ class RunSession:
         personal_names = experiment.trainer.personal_tensor_names if experiment.gossip_settings is None else ()
         gave_up = loop and stop and loop.early_stopping.is_stopping_for_lack_of_progress(stop, self.completed_rounds)
         sizes = experiment.data.num_examples
+        library = experiment.native_library
         better = list_custom_directions(loop.latest_results["final"] if loop else ())
         return {
             "status": status,
@@ -575,7 +598,7 @@ class RunSession:
             "peak_rss_bytes": self.peak_memory_bytes or peak_rss_bytes(),
             "engine": {**self.engine_description, "deterministic": requires_deterministic_gpu_kernels(scenario.engine)},
             "machine": {**reproducible_numerics.set_reproducible_numerics(), "device": self.device},
-            "versions": find_software_versions(scenario),
+            "versions": find_software_versions(scenario) | ({"native_kernel": library} if library else {}),
             "store": self.store,
             "folder": os.path.abspath(self.destination or self.folder.path),
         }
