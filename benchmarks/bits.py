@@ -6,6 +6,7 @@
 Run the first command before the change and the second after it. For each run, the file holds the SHA-256 of the
 parameters and of rounds.csv (without timings), the column names, the schedule, and the probe's last values. Results
 depend on the kind of CPU, so compare on the machine that wrote the file. `--skip ray flower` leaves out those engines.
+Add `--set client.kernel=torch` to compare with a release that had no native kernel.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import csv
 import json
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from hashlib import sha256
 from itertools import combinations
 from pathlib import Path
@@ -24,6 +25,7 @@ from typing import Any
 import fedsim
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import METRICS
+from fedsim.scenario import from_dict
 
 WORLD: dict[str, Any] = {
     "seed": 3,
@@ -165,11 +167,11 @@ def cases() -> Iterator[tuple[str, dict[str, Any]]]:
                 yield f"{name}-{kind}", serial[name] | {"engine": engine}
 
 
-def bits(scenario: Mapping[str, Any]) -> dict[str, Any]:
+def bits(scenario: Mapping[str, Any], overrides: Sequence[str] = ()) -> dict[str, Any]:
     """Run a scenario and return the hashes and values that must stay bitwise identical."""
     with tempfile.TemporaryDirectory() as folder:
         try:
-            run = fedsim.run({"name": "bits", **WORLD, **scenario}, out=Path(folder) / "run")
+            run = fedsim.run(from_dict({"name": "bits", **WORLD, **scenario}, overrides), out=Path(folder) / "run")
         except ScenarioError:
             return {"params_sha256": "rejected"}
         with (Path(folder) / "run" / "rounds.csv").open() as file:
@@ -204,13 +206,15 @@ def main() -> int:
     mode.add_argument("--compare", type=Path)
     parser.add_argument("--only", nargs="*", default=[""], help="run only the cases whose names contain these words")
     parser.add_argument("--skip", nargs="*", default=[], help="skip the cases whose names end in one of these words")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="change a key in every case")
     options = parser.parse_args()
+    from_dict({"name": "bits", **WORLD}, options.set)  # A wrong key must not count as a rejected case.
     before = json.loads(options.compare.read_text()) if options.compare else {}
     table, num_changed = {}, 0
     for name, scenario in cases():
         if not any(word in name for word in options.only) or name.endswith(tuple(options.skip)):
             continue
-        table[name] = bits(scenario)
+        table[name] = bits(scenario, options.set)
         changes = list(differences(before[name], table[name])) if options.compare else []
         num_changed += bool(changes)
         print(

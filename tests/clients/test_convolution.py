@@ -33,7 +33,7 @@ NETS = Path(__file__).with_name("conv_nets.py")
 SHAPE = (2, 16, 16)
 COUNTS = np.array([5, 0, 1, 8])
 CLIENTS = np.arange(len(COUNTS))
-WORK = LocalTrainingConfig(batch_size=4, lr=0.02)
+WORK = LocalTrainingConfig(kernel="torch", batch_size=4, lr=0.02)
 
 
 @pytest.fixture(params=[None, 1], ids=["in lanes", "one at a time"])

@@ -14,7 +14,7 @@ from fedsim.models.mlp import Mlp
 from tests.clients.fakes import ragged
 from tests.clients.test_own_modules import EVERYONE, Written
 
-WORK = LocalTrainingConfig(batch_size=4, lr=0.1, local_epochs=1)
+WORK = LocalTrainingConfig(kernel="torch", batch_size=4, lr=0.1, local_epochs=1)
 DROPOUT = Written(make=lambda f, c: nn.Sequential(nn.Linear(f, 96), nn.Dropout(), nn.Linear(96, c)))
 
 

@@ -22,7 +22,7 @@ from tests.clients.fakes import COUNTS, collect, ragged
 from tests.models.own import Layers, LowRank, Normalised
 from tests.models.test_sequences import rows_of_tokens
 
-WORK = LocalTrainingConfig(batch_size=4, lr=0.1, local_steps=3)
+WORK = LocalTrainingConfig(kernel="torch", batch_size=4, lr=0.1, local_steps=3)
 EVERYONE = np.flatnonzero(COUNTS > 1)
 
 

@@ -26,7 +26,7 @@ from fedsim.models.resnet18_gn import ResNet18
 from fedsim.task.losses.cross_entropy import CrossEntropy
 from tests.clients.fakes import COUNTS, collect, ragged
 
-WORK = LocalTrainingConfig(batch_size=20)
+WORK = LocalTrainingConfig(kernel="torch", batch_size=20)
 
 
 def chosen(

@@ -40,7 +40,7 @@ def scenario(folder: Path, model: str, **more: Any) -> dict[str, Any]:
         "rounds": 1,
         "data": {"dataset": "npz", "path": str(path), "partition": {"kind": "natural", "column": "client"}},
         "model": config,
-        "client": {"local_epochs": 1, "batch_size": 8, "lr": 0.05},
+        "client": {"kernel": "torch", "local_epochs": 1, "batch_size": 8, "lr": 0.05},
         **more,
     }
 

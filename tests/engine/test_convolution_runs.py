@@ -42,7 +42,7 @@ def base(tmp_path_factory):
         "name": "convolutions",
         "rounds": 4,
         "data": {"dataset": "npz", "path": str(path), "clients": 5},
-        "client": {"batch_size": 5, "lr": 0.05},
+        "client": {"kernel": "torch", "batch_size": 5, "lr": 0.05},
         "participation": {"kind": "bernoulli", "probabilities": 0.7},
         "strategy": {"name": "fedavg"},
         "evaluate": {"every": 2},

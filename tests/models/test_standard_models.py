@@ -44,7 +44,7 @@ def scenario(tmp_path, model, side=8):
         "rounds": 1,
         "data": {"dataset": "npz", "path": str(tmp_path / "data.npz"), "partition": {"kind": "natural"}},
         "model": model,
-        "client": {"local_epochs": 1, "batch_size": 6, "lr": 0.01},
+        "client": {"kernel": "torch", "local_epochs": 1, "batch_size": 6, "lr": 0.01},
         "engine": {"kind": "serial"},
     }
 
