@@ -6,6 +6,8 @@ from torch import nn
 
 import fedsim
 from fedsim.core import ScenarioError
+from fedsim.metrics.registry import higher_is_better
+from fedsim.task.metrics import configured_metrics
 from tests.task.helpers import IMAGES, ROWS, build, find_warnings, make_scenario, train
 
 BINARY = (ROWS[:, :3] > 0) * 1
@@ -89,3 +91,14 @@ def test_axes_in_another_order_are_rejected_with_both_shapes(loss):
 def test_flat_outputs_and_axes_of_size_one_change_nothing(y, loss, shapes):
     experiments = [build(ROWS, y, model={"name": shaped, "shape": shape}, task__loss=loss) for shape in shapes]
     assert len({one.evaluator.evaluate(one.trainer.create_initial_model())["loss"] for one in experiments}) == 1
+
+
+@pytest.mark.parametrize("name", ["dice", "iou", "c_index"])
+def test_a_users_metric_may_have_the_name_of_a_newer_built_in(name, tmp_path, monkeypatch):
+    def own(output, y):
+        return torch.full((len(y),), 7.0)
+
+    own.name, own.better = name, "lower"
+    monkeypatch.setitem(configured_metrics, name, None)
+    assert train(tmp_path, ROWS, BINARY, task__metrics=[own]).final[f"test_{name}"] == 7
+    assert not higher_is_better(f"test_{name}")
