@@ -50,7 +50,9 @@ class PldMechanisms(Mechanisms):
         epsilons = super().compute_epsilons(uses, delta)
         if self._explain_missing_analysis(delta):
             return epsilons
-        epsilons = np.minimum(epsilons, _compute_each(*self._round_onto_grid(uses), delta))
+        # If many clients have their own noise, the grid is too coarse to be worth its time.
+        if not self.planned_uses or self._count_sampled() <= GRID_MECHANISMS:
+            epsilons = np.minimum(epsilons, _compute_each(*self._round_onto_grid(uses), delta))
         if self.planned_uses:
             planned = np.array(self.planned_uses)
             at_end = _compute_each(self.rates, self.multipliers, planned, delta)

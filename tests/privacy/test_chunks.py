@@ -12,11 +12,11 @@ WIDE = {"model": {"name": f"{NETS}:wide"}}
 CASES = [
     WIDE,
     {"model": {"name": "cnn", "channels": [16, 32], "dense": [16]}},
-    pytest.param(WIDE | {"client.objective": {"name": "moon"}}, marks=pytest.mark.full),
+    pytest.param(WIDE | {"client.objective": {"name": "fedntd"}}, marks=pytest.mark.full),
 ]
 
 
-@pytest.mark.parametrize("keys", CASES, ids=["custom", "cnn", "moon"])
+@pytest.mark.parametrize("keys", CASES, ids=["custom", "cnn", "loss hook"])
 def test_a_large_batch_adds_little_more_than_its_inputs(keys):
     def measure(batch_size):
         client = {"client": {"local_steps": 1, "batch_size": batch_size}, "data.clients": 1, "participation": "full"}

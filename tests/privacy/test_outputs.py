@@ -20,7 +20,7 @@ def test_comparisons_show_epsilon_after_their_other_columns(tmp_path, monkeypatc
         entries = ["fedavg", {"name": "noisier", "privacy": {"noise": 8.0}}]
         keys = private("local", delta=delta) | {"name": name, "rounds": 2, "compare": entries}
         Path("s.yaml").write_text(yaml.safe_dump(change(DIGITS, keys)))
-        assert main(f"compare s.yaml --seeds 1 --parallel 1 --target 0.1 --out {name}".split()) == 0
+        assert main(f"compare s.yaml --seeds 1 --parallel 1 --target test_accuracy=0.1 --out {name}".split()) == 0
     spent = sorted(json.loads(path.read_text())["privacy"]["epsilon"] for path in Path("private").rglob("summary.json"))
     for name in ("comparison.csv", "table.csv"):
         before, after = (pd.read_csv(Path(folder, name)) for folder in ("open", "private"))
