@@ -15,7 +15,7 @@ from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 RESULTS = Path(__file__).with_name("results.md")
 README = Path(__file__).parents[1] / "README.md"
 LOAD_AT_START = os.getloadavg()[0]
-SHOWN = ("W1", "W2")
+SHOWN = {"W1": "Logistic regression", "W2": "MLP"}
 HEADLINE_ROWS = (
     "fedsim serial, 1 node",
     "fedsim processes x 2, 2 nodes",
@@ -85,4 +85,4 @@ def speed(results: str) -> str:
         measured = {row[0]: row[2] for row in rows if row[0] in rates}
         for name, found in rates.items():
             found.append(measured.get(name, "-"))
-    return table(["Client updates per second", *SHOWN], [[name, *found] for name, found in rates.items()])
+    return table(["Client updates per second", *SHOWN.values()], [[name, *found] for name, found in rates.items()])
