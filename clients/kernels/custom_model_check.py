@@ -169,8 +169,9 @@ def _explain_why_model_cannot_batch(module: nn.Module) -> str | None:
         return f"{' and '.join(name for name, _ in groups[0][:3])} share memory"
     if attribute := _find_attribute_viewing_a_parameter(module):
         return f"the attribute {attribute} shares memory with a parameter"
-    if any(weight._backward_hooks or weight._post_accumulate_grad_hooks for weight in module.parameters()):
-        return "a parameter has a hook"
+    for name, weight in module.named_parameters():
+        if weight._backward_hooks or weight._post_accumulate_grad_hooks:
+            return f"a hook may give different gradients for {name}"
     if isinstance(module, torch.jit.ScriptModule):
         return "torch.func does not support TorchScript modules"
     if has_dynamic_padding(module):

@@ -48,7 +48,7 @@ def test_a_repeated_study_finds_its_folder_and_its_runs(release: str, unpack: Un
 @each_release
 def test_an_interrupted_study_continues(release: str, unpack: Unpack) -> None:
     unpack(release)
-    (study,) = Path("runs").glob("compare-*")
+    (study,) = Path("runs").glob("compare-compare-*")
     (killed,), (not_started,) = study.glob("fedavg-seed4-*"), study.glob("fedstale-*-seed4-*")
     shutil.rmtree(not_started)
     shutil.rmtree(killed / "checkpoints/round-00000004")
@@ -63,7 +63,7 @@ def test_an_interrupted_study_continues(release: str, unpack: Unpack) -> None:
 @each_release
 def test_other_settings_are_another_study(release: str, unpack: Unpack) -> None:
     unpack(release)
-    (study,) = Path("runs").glob("compare-*")
+    (study,) = Path("runs").glob("compare-compare-*")
     assert compare(seeds=1) == [False] * 2
     assert compare(seeds=3, out=study) == [True] * 4 + [False] * 2
     assert compare(seeds=1, out=study, client__lr=0.25) == [False] * 2
