@@ -211,8 +211,10 @@ class FlowerGrid(NodeGrid):
         while self._in_flight or self._waiting:
             self.check_alive()
             self._send_queued_messages()
-            for reply in self.flower_grid.pull_messages(list(self._in_flight)):
-                request = self._in_flight.pop(reply.metadata.reply_to_message_id)
+            pulled = list(self.flower_grid.pull_messages(list(self._in_flight)))
+            # Flower delivers a reply only once, so none of these may stay in flight if a lost node ends the loop.
+            requests = [self._in_flight.pop(reply.metadata.reply_to_message_id) for reply in pulled]
+            for request, reply in zip(requests, pulled, strict=True):
                 if not reply.has_error():
                     replies[request.key] = request.node, reply.content
                 elif reply.error.code in LOST_NODE_CODES:
