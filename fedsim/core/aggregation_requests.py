@@ -117,8 +117,9 @@ class _AggregationRequest:
 
     def combine_replies(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
         """Add up the partial sums that the nodes (groups of clients) sent, in the given order."""
-        total = np.zeros(self.get_result_length(size, buffers))
-        for reply in replies:
+        total = np.empty(self.get_result_length(size, buffers))
+        np.add(replies[0] if len(replies) else 0.0, 0.0, out=total)
+        for reply in replies[1:]:
             total += reply
         return total
 

@@ -44,7 +44,8 @@ def update_model(
         return replace(state, optimizer=optimizer)
     if rule.server_weight_decay:
         update = update - rule.server_weight_decay * params.astype(np.float64)
-    updated = params + rate * update
+    # With a large model, each temporary vector costs more than its arithmetic.
+    step = update if rate == 1 and np.asarray(update).dtype == np.float64 else rate * update
     with np.errstate(over="ignore"):  # An overflow becomes inf, which the loop reports as divergence.
-        params = updated.astype(np.float32)
+        params = np.add(params, step, out=np.empty(size, np.float32))
     return replace(state, params=np.concatenate([params, buffers]) if len(buffers) else params, optimizer=optimizer)
