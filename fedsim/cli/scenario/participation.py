@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -24,7 +25,10 @@ MAX_LABEL_CLIENTS = 20_000
 
 
 def participation(
-    scenario: Annotated[str, typer.Argument(help="The scenario file, or `fit` to fit a process to a trace.")],
+    scenario: Annotated[
+        str,
+        typer.Argument(help="A scenario, a schedule file, a deployment's folder, or `fit` to fit a trace."),
+    ],
     trace: Annotated[str | None, typer.Argument(help="With `fit`: a CSV trace or a schedule file.")] = None,
     rounds: RoundsOption = None,
     out: Annotated[
@@ -62,6 +66,12 @@ def participation(
             raise ScenarioError(f"{name}: applies only to `fedsim participation fit TRACE --kind markov`")
     if out is not None and out.exists() and not out.is_dir():
         raise ScenarioError(f"--out {out}: is a file, not a folder; pass a folder for the plots")
+    record = Path(scenario) / "schedule.npz" if Path(scenario).suffix != ".npz" else Path(scenario)
+    if scenario.endswith(".npz") or os.path.isfile(record):
+        if set:
+            raise ScenarioError("--set: applies only to a scenario, not to a schedule file")
+        _show_recorded_schedule(record, rounds, out)
+        return
     loaded = load(scenario, set or [])
     folder = Path("runs") / f"{slugify(loaded.name)}-participation" if out is None else out
     if loaded.buffered_server is not None:
@@ -84,6 +94,25 @@ def participation(
     numbers |= show_attack_odds(loaded, environment, summary.rounds)
     title = f"{escape_control_characters(loaded.name)}  \N{MIDDLE DOT}  {kind}"
     _write_summary_json(folder, numbers, write_schedule_plots(folder, title, summary, labels, rates))
+
+
+def _show_recorded_schedule(path: Path, rounds: int | None, out: Path | None) -> None:
+    from fedsim.participation.processes.schedule import CohortFileReplayProcess
+    from fedsim.participation.schedules.file import read_schedule
+    from fedsim.participation.schedules.plots import write_schedule_plots
+    from fedsim.participation.schedules.report import schedule_statistics_to_dict
+    from fedsim.participation.schedules.statistics import summarize_participation_process
+    from fedsim.scenario import slugify
+    from fedsim.system.terminal import escape_control_characters
+
+    saved = read_schedule(path)
+    summary = summarize_participation_process(CohortFileReplayProcess(saved), min(rounds or saved.rounds, saved.rounds))
+    rates = summary.participation_rates
+    numbers = schedule_statistics_to_dict(summary) | {"frequencies": rates.tolist()}
+    name = escape_control_characters(path.absolute().parent.name if path.stem == "schedule" else path.stem)
+    _print_participation_summary(numbers, summary, f"{name}: {saved.clients:,} clients, {summary.rounds:,} rounds")
+    folder = out or Path("runs") / f"{slugify(name)}-participation"
+    _write_summary_json(folder, numbers, write_schedule_plots(folder, name, summary, None, rates))
 
 
 def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -> None:

@@ -1,0 +1,1 @@
+"""Linear regression on three clients whose data differ."""

@@ -1,0 +1,211 @@
+"""Save a deployment after each round, and continue it.
+
+    deployment.json                       the format, the run's id and the settings
+    checkpoints/state.npz                 the server's state, the roster and each round's cohort
+    checkpoints/update-CLIENT-ROUND.npz   a stored update
+
+A round is finished once state.npz is replaced. Its updates and metrics are written before that, and the updates that
+it supersedes are removed afterward. params.npz and schedule.npz are derived from the state.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+from zipfile import BadZipFile
+
+import numpy as np
+from safetensors.numpy import save as to_safetensors
+
+from fedsim.core import Population, ScenarioError
+from fedsim.core.config.input_files import resolve_path
+from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.errors import NoCheckpointError
+from fedsim.core.file_formats import KEY, VersionedFormat
+from fedsim.core.state_serialization import Arrays, pack_state, restore_state
+from fedsim.engine.run.folder import METADATA_ERRORS, PARAMS_FILE, RunFolder, describe_scenario_differences
+from fedsim.flower.replies import FlatModel
+from fedsim.flower.roster import Roster
+from fedsim.metrics import new_run_id
+from fedsim.participation.schedules.file import SCHEDULE_FORMAT, write_npz_atomically
+from fedsim.participation.simulator import pack_cohort_bits
+from fedsim.scenario import Scenario, scenario_hash, to_mapping
+from fedsim.scenario.plugins import find_plugins
+from fedsim.server.base import ServerState
+from fedsim.system.files import atomic_write, check_path_is_valid, remove_temporary_files, reporting_disk_errors
+
+DEPLOYMENT_FORMAT = VersionedFormat("deployment")
+SETTINGS_FILE, SCHEDULE_FILE, REPLAY_FILE = "deployment.json", "schedule.npz", "replay.yaml"
+INITIAL_MODEL_FILE = "initial.safetensors"
+
+
+@dataclass(frozen=True)
+class Saving:
+    """Where a deployment is saved. `scenario` holds its rule, sampling, seed and sinks, with placeholder data."""
+
+    out: str | Path
+    scenario: Scenario
+
+
+def lock_folder(out: str | Path) -> RunFolder:
+    """Lock a folder that is new, empty or holds a deployment."""
+    path = check_path_is_valid(resolve_path(out), "out").absolute()
+    if path.exists() and not path.is_dir():
+        raise ScenarioError(f"out: {path} is a file; name a folder")
+    # A server that was killed at its start leaves only hidden files.
+    if not (path / SETTINGS_FILE).exists() and any(path.glob("[!.]*")):
+        raise ScenarioError(f"out: {path} is not empty and holds no deployment; choose another folder")
+    with reporting_disk_errors(path):
+        path.mkdir(parents=True, exist_ok=True)
+    return RunFolder(path)
+
+
+class Deployment:
+    """A deployment's locked folder. `app` has further settings that must not change when it continues."""
+
+    def __init__(
+        self, folder: RunFolder, scenario: Scenario, population: Population, model: FlatModel, app: Mapping[str, Any]
+    ) -> None:
+        self.path = folder.path
+        self.scenario = scenario
+        self.population = population
+        self.last_seen = np.zeros(population.num_clients, np.int64)
+        self._folder = folder
+        self._model = model
+        self._cohorts = np.zeros((0, (population.num_clients + 7) // 8), np.uint8)
+        self._state_file = self.path / "checkpoints" / "state.npz"
+        app = {
+            **app,
+            "num_clients": population.num_clients,
+            "num_examples": population.num_examples.tolist(),
+            "model": {
+                name: f"array {index}, {model.dtypes[name]} {shape}"
+                for index, (name, shape) in enumerate(model.shapes.items())
+            },
+        }
+        sections = to_mapping(scenario)
+        settings = {
+            KEY: DEPLOYMENT_FORMAT.version,
+            "run": new_run_id(),
+            "hash": scenario_hash(scenario),
+            "scenario": {key: sections[key] for key in ("seed", "strategy", "participation")},
+            "app": app,
+        }
+        self.settings: dict[str, Any] = json.loads(json.dumps(settings, default=repr))
+        if (self.path / SETTINGS_FILE).exists():
+            self._check_settings()
+
+    @property
+    def rounds(self) -> int:
+        """The number of finished rounds."""
+        return len(self._cohorts)
+
+    @property
+    def schedule_hash(self) -> str:
+        """The hash of the cohorts so far, as a simulation of them reports it."""
+        return sha256(self._cohorts.tobytes()).hexdigest()
+
+    def _check_settings(self) -> None:
+        file = self.path / SETTINGS_FILE
+        with _reading(file):
+            saved = DEPLOYMENT_FORMAT.upgrade(json.loads(file.read_bytes()), file)
+            self.settings["run"] = saved["run"]
+            lines = list(describe_scenario_differences(saved["app"], self.settings["app"]))
+            # The hash ignores keys that a later release adds, and covers the content of plugins.
+            if saved["hash"] != self.settings["hash"]:
+                lines += describe_scenario_differences(saved["scenario"], self.settings["scenario"])
+                lines = lines or ["strategy, participation: a plugin or an input file has changed"]
+        if lines:
+            advice = "holds a deployment with other settings or another model; restore them, or choose another folder"
+            raise ScenarioError("\n".join([f"out: {self.path} {advice}", *lines]))
+
+    def load(self, initial: ServerState, roster: Roster, stored: dict[int, Parameters]) -> ServerState:
+        """Return the state after the last finished round, and fill `roster` and `stored`."""
+        if not self._state_file.exists() and not (self.path / SCHEDULE_FILE).exists():
+            atomic_write(self.path / SETTINGS_FILE, json.dumps(self.settings, indent=1).encode())
+            atomic_write(self.path / INITIAL_MODEL_FILE, to_safetensors(self._model.to_arrays(initial.params)))
+            return initial
+        with _reading(self._state_file):
+            arrays = _read_arrays(self._state_file)
+            state = restore_state(initial, arrays, [plugin.module for plugin in find_plugins(self.scenario).values()])
+            roster.restore(json.loads(arrays["#roster"].tobytes()))
+            self._cohorts = arrays["#cohorts"]
+            self.last_seen = arrays["#last_seen"]
+            files = {client: self._get_update_file(client) for client in arrays["#stored"].tolist()}
+        for client, file in files.items():
+            with _reading(file):
+                stored[client] = _read_arrays(file)["delta"].reshape(self._model.layout.size)
+        remove_temporary_files(self.path)
+        remove_temporary_files(self._state_file.parent)
+        self._publish(state, roster)
+        return state
+
+    def save(self, cohort: Ids, state: ServerState, roster: Roster, stored: Mapping[int, Parameters]) -> None:
+        """Finish a round."""
+        self._folder.check_lock_held()
+        self.last_seen[cohort] = self.rounds + 1
+        cohorts = np.vstack([self._cohorts, pack_cohort_bits(cohort, self.population.num_clients)])
+        for client in stored.keys() & set(cohort.tolist()):
+            write_npz_atomically(self._get_update_file(client), {"delta": stored[client]})
+        progress = {
+            "#roster": np.frombuffer(json.dumps(roster.to_json()).encode(), np.uint8),
+            "#cohorts": cohorts,
+            "#last_seen": self.last_seen,
+            "#stored": np.array(sorted(stored), np.int64),
+        }
+        write_npz_atomically(self._state_file, {**pack_state(state), **progress})
+        self._cohorts = cohorts
+        self._publish(state, roster)
+
+    def _get_update_file(self, client: int) -> Path:
+        return self._state_file.with_name(f"update-{client}-{self.last_seen[client]}.npz")
+
+    def _publish(self, state: ServerState, roster: Roster) -> None:
+        """Bring the other files in line with state.npz."""
+        current = set(map(self._get_update_file, np.flatnonzero(self.last_seen).tolist()))
+        for file in set(self._state_file.parent.glob("update-*.npz")) - current:
+            file.unlink()
+        write_npz_atomically(self.path / PARAMS_FILE, self._model.to_arrays(state.params))
+        rule = dict(self.settings["scenario"]["strategy"])
+        known = self.population.probabilities if self.scenario.strategy.needs_probabilities() else None
+        if known is not None and rule.get("probabilities") == "known":
+            rule["probabilities"] = known.tolist()
+        schedule = {
+            KEY: SCHEDULE_FORMAT.version,
+            "matrix": self._cohorts,
+            "rounds": self.rounds,
+            "clients": self.population.num_clients,
+            "hash": self.schedule_hash,
+            "weights": self.population.weights,
+            "identities": [owner or "" for owner in roster.owners],
+        }
+        if isinstance(rule.get("probabilities"), list):
+            schedule["probabilities"] = rule["probabilities"]
+        write_npz_atomically(self.path / SCHEDULE_FILE, schedule)
+        replay = {
+            "seed": self.scenario.seed,
+            "rounds": self.rounds,
+            "participation": {"kind": "schedule", "file": SCHEDULE_FILE},
+            "strategy": rule,
+        }
+        text = "".join(f"{key}: {json.dumps(value)}\n" for key, value in replay.items())
+        atomic_write(self.path / REPLAY_FILE, f"# Extend this file with the data, model and client.\n{text}".encode())
+
+
+def _read_arrays(file: Path) -> Arrays:
+    with file.open("rb") as stream, np.load(stream) as archive:
+        return dict(archive)
+
+
+@contextmanager
+def _reading(file: Path) -> Iterator[None]:
+    try:
+        yield
+    except (*METADATA_ERRORS, BadZipFile, EOFError, RuntimeError) as error:
+        text = f"{file}: is missing or damaged ({error}); restore it, or start again with another `out`"
+        raise NoCheckpointError(text) from error

@@ -1,0 +1,162 @@
+"""Report a deployment like any other run: in rounds.csv, summary.json, the database and the other sinks."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from hashlib import sha256
+from math import sqrt
+from typing import Any
+
+from flwr.app import MetricRecord
+
+from fedsim.core.contracts import Parameters
+from fedsim.engine.round.metrics import compute_squared_norm, compute_update_variance
+from fedsim.engine.run.flower_app import APP_METRIC_NAMES
+from fedsim.engine.run.folder import ROUNDS_FILE, SUMMARY_FILE, hash_params
+from fedsim.engine.run.run_description import summarize_timing
+from fedsim.flower.deployment import Deployment
+from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted
+from fedsim.metrics.output_paths import resolve_run_database_address
+from fedsim.metrics.recorder import RunEventRecorder
+from fedsim.metrics.registry import accept_metric_names
+from fedsim.metrics.rounds_csv import RoundsCsvWriter
+from fedsim.metrics.spool import SPOOL_FILE
+from fedsim.metrics.summary import peak_rss_bytes, write_summary
+from fedsim.server.base import RoundResult
+from fedsim.store.missing_rounds import read_round_events
+from fedsim.store.sink import DatabaseSink
+from fedsim.system.versions import read_package_versions
+
+COLUMNS = ("round", "cohort_size", "empty_round", "num_invited", "num_crashed", "update_norm", "update_variance")
+EVALUATION_PREFIXES = ("test_", "evaluate.", "server.")
+MAX_METRICS = 500
+"""The number of names that are recorded for each of training, client evaluation and server evaluation."""
+
+
+class Reporter:
+    """Records the rounds after a deployment's last finished one."""
+
+    def __init__(self, deployment: Deployment, num_rounds: int) -> None:
+        path, scenario, settings = deployment.path, deployment.scenario, deployment.settings
+        self.deployment = deployment
+        self._run = settings["run"]
+        self._names: dict[str, set[str]] = {}
+        self._values: dict[str, float] = {}
+        self._final: dict[str, float] = {}
+        self._seconds: list[float] = []
+        self._num_notices = 0
+        self._began = time.perf_counter()
+        self._description: dict[str, Any] = {
+            "run": self._run,
+            "name": path.name,
+            "strategy": scenario.strategy.name,
+            "seed": scenario.seed,
+            "scenario_hash": sha256(json.dumps([settings["hash"], settings["app"]]).encode()).hexdigest(),
+            "versions": read_package_versions(),
+            "folder": str(path),
+            "store": resolve_run_database_address(path, scenario.metrics.store),
+        }
+        sinks = [*scenario.metrics.open(path), DatabaseSink(self._description["store"], path / SPOOL_FILE)]
+        self._csv = RoundsCsvWriter(path / ROUNDS_FILE, COLUMNS)
+        self._csv.remove_rounds_after(deployment.rounds)
+        self._recorder = RunEventRecorder(sinks)
+        text = json.dumps(settings["scenario"], indent=1)
+        count = deployment.population.num_clients
+        self._recorder.emit(RunStarted(**self._description, num_clients=count, rounds=num_rounds, scenario=text))
+        self._recorder.discard_rounds_after(self._run, deployment.rounds)
+        self.lost_rows = range(self._csv.last_written_round + 1, deployment.rounds + 1)
+        for round in self.lost_rows:
+            self._csv.add(round, {})
+        for event in read_round_events(self._run, path / ROUNDS_FILE):
+            self._split_off_evaluation(event.round, dict(event.values))
+        (path / SUMMARY_FILE).unlink(missing_ok=True)
+
+    def notice(self, text: str, kind: str, client: int | None) -> None:
+        """Record a warning about the current round."""
+        self._num_notices += 1
+        round = self.deployment.rounds + 1
+        notice = Notice(run=self._run, round=round, kind=kind, text=text, client=client, attempt=self._num_notices)
+        self._recorder.emit(notice)
+
+    def add_app_metrics(self, group: str, metrics: MetricRecord | None) -> None:
+        """Add the scalar metrics of the group `client`, `evaluate` or `server` to the current round."""
+        names = self._names.setdefault(group, set())
+        for name, value in (metrics or {}).items():
+            if not isinstance(value, int | float) or (name not in names and len(names) >= MAX_METRICS):
+                continue
+            names.add(name)
+            # The metrics service rejects a whole batch over one such name.
+            tag = re.sub(r"[\x00-\x1f\x7f]|^$", "_", name[:200])
+            self._values[f"{group}.{tag}"] = float(value)
+            if group == "server" and name in APP_METRIC_NAMES:
+                self._values[APP_METRIC_NAMES[name]] = float(value)
+            if group == "client" and name in ("train_loss", "train-loss", "loss"):
+                self._values.setdefault("train_loss", float(value))
+
+    def end_round(self, round: int, outcome: RoundResult | None) -> None:
+        """Write a round's metrics durably. Round 0 has only an evaluation."""
+        values, self._values = self._values, {}
+        evaluation = self._split_off_evaluation(round, values)
+        if outcome is not None:
+            values |= self._measure(outcome)
+            accept_metric_names(outcome.diagnostics.values)
+            self._csv.rewrite_file_if_missing()
+            self._csv.add_columns({*values, *evaluation})
+            self._csv.add(round, values | evaluation)
+            self._csv.flush_to_disk()
+            vectors = {"participants": outcome.cohort.clients}
+            self._recorder.emit(RoundDone(run=self._run, round=round, values=values, vectors=vectors))
+            self._seconds.append(time.perf_counter() - self._began)
+        if evaluation:
+            self._recorder.emit(Evaluated(run=self._run, round=round, values=evaluation))
+        self._began = time.perf_counter()
+        self._recorder.flush()
+
+    def _split_off_evaluation(self, round: int, values: dict[str, float]) -> dict[str, float]:
+        evaluation = {name: values.pop(name) for name in list(values) if name.startswith(EVALUATION_PREFIXES)}
+        if evaluation:
+            self._final = {"round": round, **evaluation}
+        return evaluation
+
+    def _measure(self, outcome: RoundResult) -> dict[str, float]:
+        cohort, size = outcome.cohort, len(outcome.cohort)
+        last_seen = self.deployment.last_seen.copy()
+        last_seen[cohort.clients] = cohort.round
+        ages = cohort.round - last_seen[last_seen > 0]
+        values = {
+            "cohort_size": float(size),
+            "empty_round": float(not size),
+            "num_invited": float(size + len(outcome.failures)),
+            "num_crashed": float(len(outcome.failures)),
+            "update_norm": 0.0 if outcome.update is None else sqrt(compute_squared_norm(outcome.update)),
+            "memory_age_mean": float(ages.mean()) if len(ages) else 0.0,
+            "memory_age_max": float(ages.max(initial=0)),
+        }
+        if outcome.cohort_sum is not None:
+            square = cohort.statistics["delta_square"]
+            values["update_variance"] = compute_update_variance(size, square, outcome.cohort_sum / size)
+        return {**values, **outcome.diagnostics.values}
+
+    def close(self, params: Parameters, error: BaseException | None) -> None:
+        """Write the summary, and close the sinks."""
+        status = "completed"
+        if error is not None:
+            status = "failed" if isinstance(error, Exception) else "interrupted"
+        summary = {
+            **self._description,
+            "status": status,
+            "reason": None if error is None else str(error),
+            "clients": self.deployment.population.num_clients,
+            "rounds": self.deployment.rounds,
+            "schedule_hash": self.deployment.schedule_hash,
+            "params_sha256": hash_params(params) if error is None else None,
+            "final": self._final,
+            "timing": summarize_timing({"round_s": self._seconds}, 0.0),
+            "peak_rss_bytes": peak_rss_bytes(),
+            "engine": {"kind": "deployment"},
+        }
+        with self._recorder, self._csv:
+            written = write_summary(self.deployment.path / SUMMARY_FILE, summary)
+            self._recorder.emit(RunEnded(run=self._run, status=status, summary=written))

@@ -1,0 +1,367 @@
+"""The rounds of a deployment: ask the sampled clients to train, and run the rule on those that delivered.
+
+The rule is asked only once the replies are in. A failed node is therefore exactly an absent client, and a simulation of
+the recorded cohorts takes the same steps.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
+from logging import INFO, WARNING
+from typing import Any
+
+import numpy as np
+from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, MetricRecord, RecordDict
+from flwr.common.logger import log
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import FedAvg, Result
+
+from fedsim.backends.grid import FIRST_NODE_ID, FlowerGridWithFixedNodes
+from fedsim.core import Failure, Population, Rule, ScenarioError
+from fedsim.core.contracts import Ids
+from fedsim.flower.deployment import Deployment, Saving, lock_folder
+from fedsim.flower.mod import PARTITION_KEY, RECORD
+from fedsim.flower.replies import (
+    NUM_EXAMPLES_KEY,
+    ClientUpdate,
+    FlatModel,
+    InvalidReplyError,
+    average_metrics,
+    read_metrics,
+)
+from fedsim.flower.reporting import Reporter
+from fedsim.flower.roster import USE_MOD, Roster
+from fedsim.flower.updates import StoredUpdates
+from fedsim.plugins.extension_point import PluginConfig
+from fedsim.server.base import RoundResult, ServerState
+from fedsim.server.strategy import RuleStrategy
+from fedsim.system.terminal import escape_control_characters
+
+CONNECTION_WAIT_S = 3.0
+"""Before its first round, the server stops waiting for more nodes when none has connected for this many seconds."""
+POLL_INTERVAL_S = 0.1
+EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
+
+
+@dataclass
+class _Exchange:
+    """The messages of one round. `problems` and `updates` are by node ID, and every asked node is in one of them."""
+
+    round: int
+    grid: Grid
+    content: RecordDict
+    sampled: set[int]
+    problems: dict[int, str] = field(default_factory=dict)
+    updates: dict[int, ClientUpdate] = field(default_factory=dict)
+
+
+class ServerAppStrategy(RuleStrategy):
+    """A Flower strategy that aggregates with one of fedsim's rules. Create it with `fedsim.flower.strategy`."""
+
+    _model: FlatModel
+    _stored: StoredUpdates
+    _exchange: _Exchange
+    _cohort: Ids
+
+    def __init__(
+        self,
+        rule: Rule,
+        population: Population,
+        choose: Callable[[int], Ids],
+        evaluation: FedAvg,
+        *,
+        identities: Sequence[str] | None = None,
+        saving: Saving | None = None,
+        min_available_nodes: int = 0,
+        checks_examples: bool = False,
+        samples_by_default: bool = False,
+    ) -> None:
+        super().__init__(rule, population, lambda round: self._cohort, 1, measures_variance=saving is not None)
+        self._sample_clients = choose
+        self._evaluation = evaluation
+        self._identities = identities
+        self._saving = saving
+        self._min_available_nodes = min_available_nodes
+        self._checks_examples = checks_examples
+        self._samples_by_default = samples_by_default
+        self._roster = Roster(population.num_clients, identities, self._warn)
+        self._reporter: Reporter | None = None
+        self._outcome: RoundResult | None = None
+        self._send: Callable[[list[Message]], Iterable[Message]] | None = None
+        self._has_waited = False
+        self._warned: set[object] = set()
+
+    @property
+    def _state(self) -> ServerState:
+        assert self.state is not None, "`configure_train` must be called first"
+        return self.state
+
+    def summary(self) -> None:
+        """Log the rule and the number of clients."""
+        log(INFO, "\t└──> fedsim's %s over %d clients", self.rule, self.population.num_clients)
+
+    def start(
+        self,
+        grid: Grid,
+        initial_arrays: ArrayRecord,
+        num_rounds: int = 3,
+        timeout: float = 3600,
+        train_config: ConfigRecord | None = None,
+        evaluate_config: ConfigRecord | None = None,
+        evaluate_fn: EvaluateFn | None = None,
+    ) -> Result:
+        """Train up to round `num_rounds`, as Flower's `start` does, but continue a saved deployment."""
+        train_config = ConfigRecord() if train_config is None else train_config
+        evaluate_config = ConfigRecord() if evaluate_config is None else evaluate_config
+
+        def end_round(round: int, arrays: ArrayRecord) -> MetricRecord | None:
+            metrics = None if evaluate_fn is None else evaluate_fn(round, arrays)
+            self._save_round(round, metrics)
+            return metrics
+
+        def send(messages: Iterable[Message]) -> Iterable[Message]:
+            return grid.send_and_receive(messages, timeout=timeout)
+
+        self._send = send
+        with self._open_folder(initial_arrays, num_rounds, train_config) as finished:
+            if not finished:
+                evaluate = evaluate_fn if self._saving is None else end_round
+                return super().start(grid, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate)
+            # Flower's loop always begins at round 1.
+            log(INFO, "Continuing after round %d with the saved model", finished)
+            result = Result(arrays=self._model.to_record(self._state.params))
+            for round in range(finished + 1, num_rounds + 1):
+                log(INFO, "[ROUND %s/%s]", round, num_rounds)
+                messages = self.configure_train(round, result.arrays, train_config, grid)
+                arrays, metrics = self.aggregate_train(round, send(messages))
+                result.arrays = arrays or result.arrays
+                _keep_metrics(result.train_metrics_clientapp, round, metrics)
+                messages = self.configure_evaluate(round, result.arrays, evaluate_config, grid)
+                _keep_metrics(result.evaluate_metrics_clientapp, round, self.aggregate_evaluate(round, send(messages)))
+                _keep_metrics(result.evaluate_metrics_serverapp, round, end_round(round, result.arrays))
+            return result
+
+    @contextmanager
+    def _open_folder(self, arrays: ArrayRecord, num_rounds: int, config: ConfigRecord) -> Iterator[int]:
+        """Restore the saved deployment, if there is one, and yield its number of finished rounds."""
+        if self._saving is None:
+            yield 0
+            return
+        self._reset(arrays)
+        train_config = {key: value for key, value in config.items() if key != "server-round"}
+        app = {"identities": self._identities, "train_config": train_config}
+        with ExitStack() as stack:
+            folder = lock_folder(self._saving.out)
+            stack.callback(folder.release)
+            deployment = Deployment(folder, self._saving.scenario, self.population, self._model, app)
+            self.state = deployment.load(self._state, self._roster, self._stored.rows)
+            if num_rounds < deployment.rounds:
+                text = f"{folder.path} already has {deployment.rounds} rounds; ask for at least as many"
+                raise ScenarioError(f"num_rounds: is {num_rounds}, but {text}")
+            self._reporter = reporter = Reporter(deployment, num_rounds)
+            stack.callback(setattr, self, "_reporter", None)
+            stack.push(lambda kind, error, trace: reporter.close(self._state.params, error))
+            if reporter.lost_rows:
+                self._warn(f"rounds.csv lacks {len(reporter.lost_rows)} finished rounds; their rows stay empty")
+            yield deployment.rounds
+
+    def _save_round(self, round: int, metrics: MetricRecord | None) -> None:
+        assert self._reporter is not None
+        self._reporter.add_app_metrics("server", metrics)
+        self._reporter.end_round(round, self._outcome)
+        if round:
+            self._reporter.deployment.save(self._cohort, self._state, self._roster, self._stored.rows)
+
+    def _reset(self, arrays: ArrayRecord) -> None:
+        self._model = FlatModel(arrays)
+        self.layout = self._model.layout
+        self.num_buffer_values = self.layout.buffers.size
+        # A user's rule may read the norms in `cohort.statistics`.
+        is_custom = isinstance(self.rule, PluginConfig)
+        self._stored = StoredUpdates(self.layout, measures_norms=self.measures_variance or is_custom)
+        self._outcome = None
+        self.initialize_state(self._model.flatten(arrays))
+
+    def _call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+        assert method == "read_stored_columns"
+        return {0: self._stored.read_columns(*arguments[0])}
+
+    def configure_train(
+        self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
+    ) -> Iterable[Message]:
+        """Build the messages of Flower's FedAvg for the sampled clients that are connected."""
+        if self._saving is not None and self._reporter is None:
+            raise ScenarioError("out: only the strategy's own `start` saves the rounds; call it, or remove `out`")
+        if self.state is None or server_round == 1:
+            self._reset(arrays)
+        nodes = self._wait_for_nodes(grid)
+        self._roster.connect(nodes)
+        if isinstance(grid, FlowerGridWithFixedNodes):
+            names = dict(enumerate(self._identities or ()))
+            for index in (node - FIRST_NODE_ID for node in nodes):
+                self._roster.identify(index + FIRST_NODE_ID, PARTITION_KEY, names.get(index, str(index)))
+        elif not nodes:
+            self._warn(f"no node is connected in round {server_round}; to wait instead, pass min_available_nodes=1")
+        self._roster.place_anonymous_nodes()
+        config["server-round"] = server_round
+        content = RecordDict({"arrays": self._model.to_record(self._state.params), "config": config})
+        self._exchange = _Exchange(server_round, grid, content, set(self._sample_clients(server_round).tolist()))
+        return self._ask_remaining_nodes()
+
+    def _wait_for_nodes(self, grid: Grid) -> set[int]:
+        # On fedsim's own grids, a missing node is absent on purpose.
+        is_starting = not self._has_waited and not isinstance(grid, FlowerGridWithFixedNodes)
+        self._has_waited = True
+        needed = max(self._min_available_nodes, int(is_starting))
+        wanted = self.population.num_clients if is_starting else 0
+        nodes = set(grid.get_node_ids())
+        if len(nodes) < needed:
+            log(INFO, "Waiting for nodes to connect: %d connected (minimum required: %d).", len(nodes), needed)
+        last_change = time.monotonic()
+        while len(nodes) < needed or (len(nodes) < wanted and time.monotonic() - last_change < CONNECTION_WAIT_S):
+            time.sleep(POLL_INTERVAL_S)
+            before, nodes = nodes, set(grid.get_node_ids())
+            if nodes != before:
+                last_change = time.monotonic()
+        return nodes
+
+    def _ask_remaining_nodes(self) -> list[Message]:
+        exchange, messages = self._exchange, []
+        for node in self._roster.list_recipients(exchange.sampled):
+            if node not in exchange.problems and node not in exchange.updates:
+                exchange.problems[node] = "did not answer"
+                content = exchange.content
+                if self._roster.is_stranger(node) and (unsampled := self._roster.list_unsampled(exchange.sampled)):
+                    content = RecordDict({**content, RECORD: ConfigRecord({"unsampled": unsampled})})
+                messages.append(Message(content, node, MessageType.TRAIN, group_id=str(exchange.round)))
+        return messages
+
+    def _receive(self, replies: Iterable[Message]) -> None:
+        exchange = self._exchange
+        # Sorted, so that the places of new names do not depend on who is faster.
+        for reply in sorted(replies, key=lambda reply: str(_read_mod_record(reply).get("identity"))):
+            node = reply.metadata.src_node_id
+            # The SuperLink answers for a dead node under its own ID.
+            if node not in exchange.problems or reply.metadata.group_id not in ("", str(exchange.round)):
+                continue
+            if reply.has_error():
+                exchange.problems[node] = str(reply.error.reason)[-2000:]
+                continue
+            record = _read_mod_record(reply)
+            if "identity" in record and not isinstance(exchange.grid, FlowerGridWithFixedNodes):
+                self._roster.identify(node, str(record.get("key")), str(record["identity"]))
+            self._roster.record_answer(node)
+            try:
+                if not record.get("skipped"):
+                    delta = self._stored.allocate()
+                    exchange.updates[node] = self._model.read_update(reply.content, self._state.params, delta)
+                del exchange.problems[node]
+            except InvalidReplyError as error:
+                exchange.problems[node] = str(error)
+        self._roster.place_anonymous_nodes()
+
+    def aggregate_train(
+        self, server_round: int, replies: Iterable[Message]
+    ) -> tuple[ArrayRecord | None, MetricRecord | None]:
+        """Run the rule on the valid replies, and return the new model and the mean of their metrics."""
+        exchange = self._exchange
+        self._receive(replies)
+        # The first identities show that the sampled clients are on other nodes than assumed. A strategy that wraps
+        # this one must see every reply, so only our own `start` asks those nodes now.
+        if self._send is not None and (messages := self._ask_remaining_nodes()):
+            self._receive(self._send(messages))
+        senders = self._roster.end_round({*exchange.problems, *exchange.updates}, exchange.updates)
+        updates = {client: exchange.updates[node] for client, node in senders.items() if client in exchange.sampled}
+        failures = self._report_failures(updates)
+        self._check_settings(updates)
+        self._cohort = np.array(list(updates), np.int64)
+        task = self.build_node_training_tasks(server_round).get(0)
+        outcome = self.step(server_round, [] if task is None else [self._stored.answer(task, updates)])
+        metrics = average_metrics(update.metrics for update in updates.values()) if updates else None
+        if self._reporter is not None:
+            self._outcome = replace(outcome, failures=failures)
+            self._reporter.add_app_metrics("client", metrics)
+        return self._model.to_record(self._state.params), metrics
+
+    def _report_failures(self, updates: Mapping[int, ClientUpdate]) -> tuple[Failure, ...]:
+        failures = {}
+        for node, problem in self._exchange.problems.items():
+            client = self._roster.get_place(node)
+            subject = f"node {node}"
+            if client is not None and client in self._exchange.sampled and client not in updates:
+                failures[client] = Failure(client, "raised", problem)
+                subject = f"client {client}"
+            self._warn(f"{subject} is skipped in round {self._exchange.round}: {problem}", "absent", client)
+        return tuple(failures.values())
+
+    def _check_settings(self, updates: Mapping[int, ClientUpdate]) -> None:
+        """Warn if the round contradicts what the user has said about the clients."""
+        for client, update in updates.items() if self._checks_examples else ():
+            reported, listed = update.metrics[NUM_EXAMPLES_KEY], self.population.num_examples[client]
+            if reported != listed and self._is_first_warning(client):
+                advice = "correct the list" if self._roster.owners[client] else f"correct the list, or {USE_MOD}"
+                self._warn(f"client {client} reports {reported} examples, but num_examples has {listed}; {advice}")
+        if self._samples_by_default and len(updates) < len(self._exchange.sampled) and self._is_first_warning("twice"):
+            self._warn(
+                "`probabilities` also samples the clients, and a sampled client is absent, so participation is thinned "
+                'twice; to train every connected client and only weight it, add participation={"kind": "full"}'
+            )
+        if self._roster.has_unlisted_names and self._is_first_warning("names"):
+            lists = self.population.weights, self.population.probabilities, getattr(self.rule, "probabilities", None)
+            if any(isinstance(values, np.ndarray | tuple) and len(set(values)) > 1 for values in lists):
+                self._warn(
+                    "the nodes' identities are not client numbers, so num_examples and probabilities may go to the "
+                    "wrong clients; pass identities=[...] in the order of those lists"
+                )
+
+    def _is_first_warning(self, subject: object) -> bool:
+        is_first = subject not in self._warned
+        self._warned.add(subject)
+        return is_first
+
+    def _warn(self, text: str, kind: str = "deployment", client: int | None = None) -> None:
+        log(WARNING, "%s", escape_control_characters(text))
+        if self._reporter is not None:
+            self._reporter.notice(text, kind, client)
+
+    def configure_evaluate(
+        self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
+    ) -> Iterable[Message]:
+        """Sample nodes for evaluation as Flower's FedAvg does, but without waiting for any."""
+        fraction = self._evaluation.fraction_evaluate
+        if not fraction:
+            return []
+        nodes = [node for node in grid.get_node_ids() if not self._roster.is_spare(node)]
+        count = min(len(nodes), max(1, int(len(nodes) * fraction)))
+        config["server-round"] = server_round
+        content = RecordDict({"arrays": arrays, "config": config})
+        return [Message(content, node, MessageType.EVALUATE) for node in random.sample(nodes, count)]
+
+    def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
+        """Average the metrics of the valid replies."""
+        valid = []
+        for reply in replies:
+            try:
+                if reply.has_error():
+                    raise InvalidReplyError(reply.error.reason)
+                valid.append(read_metrics(reply.content))
+            except InvalidReplyError as error:
+                log(INFO, "an evaluation is skipped: %s", escape_control_characters(str(error)))
+        metrics = average_metrics(valid) if valid else None
+        if self._reporter is not None:
+            self._reporter.add_app_metrics("evaluate", metrics)
+        return metrics
+
+
+def _read_mod_record(reply: Message) -> Mapping[str, Any]:
+    return {} if reply.has_error() else reply.content.config_records.get(RECORD, {})
+
+
+def _keep_metrics(history: dict[int, MetricRecord], round: int, metrics: MetricRecord | None) -> None:
+    if metrics is not None:
+        log(INFO, "\t└──> MetricRecord: %s", metrics)
+        history[round] = metrics

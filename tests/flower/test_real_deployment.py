@@ -1,0 +1,119 @@
+"""The example's app on a real SuperLink and real SuperNodes, which listen on loopback only."""
+
+import json
+import os
+import runpy
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+import fedsim
+from tests.cluster.test_deployment import WITH_LONG_HEARTBEAT
+from tests.flower.superlink import read_cohorts, read_column
+
+pytestmark = [pytest.mark.slow, pytest.mark.faults, pytest.mark.full, pytest.mark.timeout(1800)]
+EXAMPLE = Path(__file__).parents[2] / "examples" / "flower_deployment"
+RULES = ["fedavg", "fedvarp", "fedstale", "fedau"]
+HANG_IN_ROUND_TWO = """
+def hang(message, context, call_next):
+    import pathlib, time
+    if (context.node_config["partition-id"], message.content["config"]["server-round"]) == (1, 2):
+        pathlib.Path(context.run_config["out"], "hanging").touch()
+        time.sleep(1800)
+    return call_next(message, context)
+
+app = ClientApp(mods=[identity_mod(), hang])
+"""
+ALL_RULES_AT_ONCE = f"""
+import os, pathlib, time, types
+from concurrent.futures import ThreadPoolExecutor
+
+@app.main()
+def run_all(grid, context):
+    folder = pathlib.Path(context.run_config["out"])
+    (folder / "pid").write_text(str(os.getpid()))
+
+    def run(rule):
+        def get_node_ids():
+            round = len((folder / rule / "rounds.csv").read_text().splitlines())
+            while not (folder / f"allow-{{round}}").exists():
+                time.sleep(0.2)
+            while len(nodes := grid.get_node_ids()) != (2 if round == 1 else 3):
+                time.sleep(1)
+            return nodes
+
+        paced = types.SimpleNamespace(get_node_ids=get_node_ids, send_and_receive=grid.send_and_receive)
+        main(paced, types.SimpleNamespace(run_config=dict(context.run_config, strategy=rule, out=folder / rule)))
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(run, {RULES}))
+"""
+"""The rules share the processes and the faults. A round begins when the test allows it."""
+
+
+@pytest.fixture
+def example(tmp_path):
+    return shutil.copytree(EXAMPLE, tmp_path / "example", ignore=shutil.ignore_patterns("runs", "__pycache__"))
+
+
+def assert_replay_gives_the_model(example, name):
+    scenario = example / f"{name}.yaml"
+    scenario.write_text((example / "scenario.yaml").read_text().replace("runs/deployed", f"runs/{name}"))
+    simulated = fedsim.run(scenario, out=example / f"replay-{name}").client_params(0)["weight"]
+    with np.load(example / "runs" / name / "params.npz") as deployed:
+        assert np.abs(simulated).max() > 0.1
+        np.testing.assert_allclose(deployed["weight"], simulated, rtol=0, atol=1e-6)
+
+
+def test_late_node_killed_node_and_killed_server_replay_in_the_simulator(example, tmp_path):
+    script, runs = SimpleNamespace(**runpy.run_path(str(example / "deploy.py"))), example / "runs"
+    app = shutil.copytree(example / "app", tmp_path / "app")
+    client, server = app / "regression" / "client_app.py", app / "regression" / "server_app.py"
+    client.write_text(client.read_text().replace("app = ClientApp(mods=[identity_mod()])", HANG_IN_ROUND_TWO))
+    server.write_text(server.read_text().replace("@app.main()\n", "") + ALL_RULES_AT_ONCE)
+    config = {"out": str(runs), "num-server-rounds": 4, "timeout": 900}
+
+    class PatientFederation(script.Federation):
+        def start(self, command, **options):
+            program = Path(sys.executable).with_name(command[0])
+            return super().start([sys.executable, "-c", WITH_LONG_HEARTBEAT, program, *command[1:]], **options)
+
+    def finish(round):
+        (runs / f"allow-{round}").touch()
+        for out in (runs / rule for rule in RULES):
+            script.wait_until(lambda out=out: (out / "schedule.npz").exists() and len(read_cohorts(out)) == round, run)
+
+    with PatientFederation(runs / "flower") as federation:
+        federation.start_superlink()
+        run = federation.submit(app, config)
+        federation.start_supernode(0)
+        victim = federation.start_supernode(1)
+        finish(1)
+        federation.start_supernode(2)
+        (runs / "allow-2").touch()
+        script.wait_until((runs / "hanging").exists, run)
+        script.kill(victim)
+        federation.start_supernode(1)
+        finish(2)
+        finish(3)
+        os.kill(int((runs / "pid").read_text()), signal.SIGKILL)
+        run = federation.submit(app, config)
+        finish(4)
+        run.wait()
+    for rule in RULES:
+        assert json.loads((runs / rule / "summary.json").read_text())["status"] == "completed"
+        assert read_cohorts(runs / rule) == [[0, 1], [0, 2], [0, 1, 2], [0, 1, 2]]
+        assert read_column(runs / rule, "num_crashed") == [0, 1, 0, 0]
+        assert_replay_gives_the_model(example, rule)
+
+
+def test_example_script_records_a_deployment_that_replays(example):
+    subprocess.run([sys.executable, example / "deploy.py"], check=True)
+    assert len(read_cohorts(example / "runs" / "deployed")) == 6
+    assert_replay_gives_the_model(example, "deployed")
