@@ -70,6 +70,7 @@ nav:
       - Segmentation and survival: how-to/segmentation-and-survival.md
       - how-to/custom-strategy.md
       - Flower: how-to/flower.md
+      - Deploy with Flower: how-to/deploy-with-flower.md
       - Migrate to fedsim: how-to/migrate.md
   - Scale up:
       - how-to/performance.md
