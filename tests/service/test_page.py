@@ -233,6 +233,20 @@ def test_a_private_run_shows_what_epsilon_means(page, site, site_store, shoot):
     shoot("private")
 
 
+@pytest.mark.full
+def test_compared_private_runs_show_what_they_spent(page, site, site_store, shoot):
+    ids = [add_run(site_store, 10) for _ in range(2)]
+    for run in ids:
+        privacy = {"kind": "local", "delta": 0.001, "unit": "one client", "neighbors": "replaced", "epsilon": 4.25}
+        final = {"dp_epsilon": 4.25}
+        ended = RunEnded(run=run, status="completed", summary={"privacy": privacy, "final": final})
+        site_store.write([Evaluated(run=run, round=10, values=final), ended])
+    page.goto(f"{site}/#/compare?run={ids[0]}&run={ids[1]}")
+    expect(page.locator("table", has_text="largest epsilon").first).to_contain_text("4.25")
+    expect(page.locator("main")).to_contain_text("delta = 0.001")
+    shoot("private-compared")
+
+
 def test_a_personalized_run_shows_its_clients(page, site, site_store, shoot):
     run = add_run(site_store, 10)
     p = np.linspace(0.05, 0.9, CLIENTS)
