@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 import tempfile
 from pathlib import Path
 
@@ -17,13 +16,13 @@ from benchmarks.native.workloads import METHODS, WORKLOADS, Workload
 from benchmarks.report import publish, table
 from fedsim.clients.batches import count_processed_examples
 from fedsim.models.modules.building import build_model
-from fedsim.scenario import parse_scenario
+from fedsim.scenario import from_dict
 
 
 def measure(work: Workload, turns: int, *, with_jax: bool) -> dict[str, str]:
     with tempfile.TemporaryDirectory() as name:
         settings = work.write_scenario(Path(name), 1 + turns)
-        scenario = parse_scenario(json.dumps(settings))
+        scenario = from_dict(settings)
         module = build_model(scenario.model, work.shape, 10, 0)
         trained = work.cohort * int(count_processed_examples(scenario.client, np.array([work.examples]))[0])
         operations = count_operations(module, torch.zeros(2, *work.shape), trained, work.evaluated)
