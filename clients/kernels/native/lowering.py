@@ -23,6 +23,8 @@ from fedsim.clients.kernels.native.structs import LANES, Algorithm, Kind
 from fedsim.clients.kernels.tracing import table as ops
 from fedsim.clients.kernels.tracing.table import Layer, Shape, Table, UnsupportedError
 
+_MAX_ENTRIES = 1 << 24
+"""Positions within an example are float32 or int32."""
 _POOL_2X2 = (2, 2, 2, 2, 0, 0)
 _TAKING_RELU = (Kind.DENSE, Kind.CONVOLUTION, Kind.MAX_POOL, Kind.AVERAGE_POOL, Kind.NORM, Kind.SUM)
 
@@ -154,8 +156,8 @@ class _Translator:
 
     def translate(self, layer: Layer) -> Value:
         op, before = layer.operation, self._table.get_shape(layer.inputs[0])
-        if not prod(layer.shape) or not prod(before):
-            raise UnsupportedError(f"{layer.name} has an empty tensor")
+        if not all(0 < prod(shape) <= _MAX_ENTRIES for shape in (before, layer.shape)):
+            raise UnsupportedError(f"{layer.name} has an empty tensor, or over {_MAX_ENTRIES} entries per example")
         match op:
             case ops.Reshape() | ops.Dropout(p=0):
                 return self.values[layer.inputs[0]]
@@ -285,7 +287,7 @@ def _choose_algorithm(node: Node) -> None:
     has_pool = node.options.get("has_pool", False)
     algorithm = Algorithm.DIRECT
     if window[:4] in ((3, 3, 1, 1), (5, 5, 1, 1)) and min(y.height, y.width) << has_pool >= 3:
-        if x.is_compact and x.channels > 1:
+        if x.is_compact and x.channels in (1, 3) and y.width << has_pool >= 4:
             algorithm = Algorithm.WINOGRAD_ROWS
         elif x.channels > LANES // 2:
             algorithm = Algorithm.WINOGRAD

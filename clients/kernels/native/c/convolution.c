@@ -48,7 +48,7 @@ static Plan make_plan(const Layer *layer, float *scratch) {
         Index points = TILE + k->height - 1, planes = by_rows ? points : points * points;
         p.u_plane = spread((by_rows ? k->width : 1) * p.in * p.out);
         p.v_plane = spread(by_rows ? p.x_row : p.tiles * p.in);
-        p.m_plane = spread(by_rows ? p.z_row : p.tiles * p.out);
+        p.m_plane = by_rows ? 0 : spread(p.tiles * p.out);
         p.u = reserve(&p, scratch, planes * p.u_plane);
         p.v = reserve(&p, scratch, planes * p.v_plane);
         p.m = reserve(&p, scratch, planes * p.m_plane);
@@ -58,8 +58,11 @@ static Plan make_plan(const Layer *layer, float *scratch) {
     p.dw = reserve(&p, scratch, backward * k->height * p.run * p.out);
     p.flat = reserve(&p, scratch, backward * p.filters * p.taps);
     p.patches = reserve(&p, scratch, backward * PATCHES * p.area * p.in);
-    p.terms = reserve(&p, scratch, backward * pixels);
-    p.term_offsets = reserve(&p, scratch, backward * 2 * pixels);
+    Index windows = backward * layer->skips_losers * spread(count_pixels(&layer->y));
+    p.terms = reserve(&p, scratch, p.filters * windows);
+    p.winners = reserve(&p, scratch, p.filters * windows);
+    p.term_offsets = reserve(&p, scratch, windows);
+    p.window_offsets = reserve(&p, scratch, windows);
     return p;
 }
 
@@ -97,7 +100,10 @@ INLINE void copy_row(float *to, const float *from, Index length) {
         copy(to, from, length);
         return;
     }
-    FOR_VECTORS (i, length - LANES) store(to + i, in_register(load(from + i)));
+    FOR_VECTORS (i, length - LANES) {
+        prefetch(from, i + AHEAD);
+        store(to + i, in_register(load(from + i)));
+    }
     store(to + length - LANES, load(from + length - LANES));
 }
 
@@ -147,11 +153,14 @@ void convolution_forward(const Call *call, const Layer *layer) {
     const Plan p = begin(call, layer);
     transpose(p.filters, p.taps, call->weights + layer->weight->offset, p.taps, p.w, p.out, true);
     FOR_VECTORS (f, p.out) store(p.bias + f, load_parameter(call, layer->bias, f, 0));
-    if (layer->algorithm != DIRECT) winograd_prepare_forward(&p);
+    if (layer->algorithm == WINOGRAD_ROWS) rows_prepare_forward(&p);
+    if (layer->algorithm == WINOGRAD) winograd_prepare_forward(&p);
     for (Index first = 0; first < call->batch; first += p.group) {
         Index count = least(p.group, call->batch - first);
         pad_images(&p, first, count);
-        (layer->algorithm == DIRECT ? direct_forward : winograd_forward)(&p, first, count);
+        if (layer->algorithm == DIRECT) direct_forward(&p, first, count);
+        if (layer->algorithm == WINOGRAD_ROWS) rows_forward(&p, first, count);
+        if (layer->algorithm == WINOGRAD) winograd_forward(&p, first, count);
     }
 }
 

@@ -18,17 +18,17 @@ typedef struct {
     Index x_rows, x_row, x_image, z_row, z_image;
     Index run; /* The floats of one row of a patch, in whole vectors. */
 
-    float *x, *dx;       /* [group][x_rows][x_row] */
-    float *z;            /* A band of z, or the gradient of a group's z in whole tiles. */
-    float *w;            /* [channel][area][out] in the forward pass, [filter][area][in] in the backward pass */
-    float *dw;           /* [channel][area][out], or [filter][row][run] from the winners */
-    float *flat;         /* dw in PyTorch's order */
-    float *bias;         /* [out], or its gradient */
-    float *u, *du;       /* The transformed filters, and their gradient. */
-    float *v, *m;        /* The transformed tiles of x and of z. */
-    float *patches;      /* [PATCHES][area][in] */
-    float *terms;        /* The gradients of one filter's winners, */
-    Index *term_offsets; /* and where their patches start. */
+    float *x, *dx;          /* [group][x_rows][x_row] */
+    float *z;               /* A band of z, or the gradient of a group's z in whole tiles. */
+    float *w;               /* [channel][area][out] in the forward pass, [filter][area][in] in the backward pass */
+    float *dw;              /* [channel][area][out], or [filter][row][run] from the winners */
+    float *flat;            /* dw in PyTorch's order */
+    float *bias;            /* [out], or its gradient */
+    float *u, *du;          /* The transformed filters, and their gradient. */
+    float *v, *m;           /* The transformed tiles of x and of z. */
+    float *patches;         /* [PATCHES][area][in] */
+    float *terms, *winners; /* [filter][window]: one image's dy, and the winner of each pooling window. */
+    int32_t *term_offsets, *window_offsets; /* Where the patches of one filter's terms, and of the windows, start. */
     Index *tap_offsets,
         *pixel_offsets; /* Tap t of pixel p of a group's z reads x[pixel_offsets[p] + tap_offsets[t]]. */
     Index u_plane, v_plane, m_plane, size;
@@ -36,6 +36,7 @@ typedef struct {
 
 /* Apply the ReLU to one vector of z + bias, and store it at `at` in y. */
 INLINE void finish_pixel(const Layer *layer, Index at, Vec z) {
+    prefetch(layer->y.values, at + AHEAD);
     store(layer->y.values + at, layer->has_relu ? relu(z) : z);
 }
 
@@ -57,6 +58,9 @@ void direct_forward(const Plan *plan, Index first, Index count);
 void direct_add_weight_gradient(const Plan *plan, const float *dz, Index count);
 void direct_add_input_gradient(const Plan *plan, const float *dz, Index count);
 void winners_add_weight_gradient(const Plan *plan, Index first, Index count);
+
+void rows_prepare_forward(const Plan *plan);
+void rows_forward(const Plan *plan, Index first, Index count);
 
 void winograd_prepare_forward(const Plan *plan);
 void winograd_forward(const Plan *plan, Index first, Index count);

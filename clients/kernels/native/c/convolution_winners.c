@@ -5,7 +5,8 @@
 enum { MAX_SUMS = 12 };
 
 /* dw += the sum of the terms, each times `rows` rows and `vectors` vectors of its patch. */
-INLINE void add_terms(Index rows, Index vectors, const Plan *p, Index count, const float *x, float *dw) {
+INLINE void add_terms(Index rows, Index vectors, const Plan *p, const float *terms, Index count, const float *x,
+                      float *dw) {
     Vec sum[MAX_SUMS];
     Index run = p->run;
     UNROLL (r, rows)
@@ -13,7 +14,7 @@ INLINE void add_terms(Index rows, Index vectors, const Plan *p, Index count, con
     Index t = 0;
     do {
         const float *patch = x + p->term_offsets[t];
-        Vec g = splat(p->terms[t]);
+        Vec g = splat(terms[t]);
         UNROLL (r, rows)
             UNROLL (v, vectors)
                 sum[r * vectors + v] = mad(g, load(patch + r * p->x_row + v * LANES), sum[r * vectors + v]);
@@ -22,7 +23,8 @@ INLINE void add_terms(Index rows, Index vectors, const Plan *p, Index count, con
         UNROLL (v, vectors) add_to(dw + r * run + v * LANES, sum[r * vectors + v]);
 }
 
-__attribute__((noinline)) static void add_patches(const Plan *p, Index count, const float *x, float *dw) {
+__attribute__((noinline)) static void add_patches(const Plan *p, const float *terms, Index count, const float *x,
+                                                  float *dw) {
     Index height = p->layer->window.height, length = p->run / LANES, parts = divide_up(length, MAX_SUMS);
     Index widest = divide_up(length, parts), tallest = least(5, MAX_SUMS / widest);
     for (Index r = 0; r < height; r += tallest)
@@ -30,7 +32,7 @@ __attribute__((noinline)) static void add_patches(const Plan *p, Index count, co
             const float *from = x + r * p->x_row + v * LANES;
             float *to = dw + r * p->run + v * LANES;
         // clang-format off
-#define SHAPE(R, V) case (R) * 16 + (V): add_terms(R, V, p, count, from, to); break;
+#define SHAPE(R, V) case (R) * 16 + (V): add_terms(R, V, p, terms, count, from, to); break;
         switch (least(tallest, height - r) * 16 + least(widest, length - v)) {
             SHAPE(1, 1) SHAPE(1, 2) SHAPE(1, 3) SHAPE(1, 4) SHAPE(1, 5) SHAPE(1, 6)
             SHAPE(1, 7) SHAPE(1, 8) SHAPE(1, 9) SHAPE(1, 10) SHAPE(1, 11) SHAPE(1, 12)
@@ -42,23 +44,23 @@ __attribute__((noinline)) static void add_patches(const Plan *p, Index count, co
         }
 }
 
-/* List the winners of one filter that have a gradient, without a branch that could be mispredicted. */
-__attribute__((noinline)) static Index list_terms(const Plan *p, Index n, Index filter) {
-    const Tensor y = p->layer->y;
-    const float *dy = gradient_of(&y, n) + filter, *winners = p->layer->saved + n * y.example + filter;
-    Index right = p->pixel_offsets[1], down = p->pixel_offsets[p->width], count = 0, at = 0;
-    const Index corners[4] = {0, right, down, down + right};
-    float *terms = p->terms;
-    Index *offsets = p->term_offsets;
-    FOR (r, y.height)
-        FOR (c, y.width) {
-            uint32_t g;
-            memcpy(&g, dy + at, sizeof g);
-            memcpy(terms + count, &g, sizeof g);
-            offsets[count] = 2 * (r * down + c * right) + corners[(Index)winners[at]];
-            count += g != 0;
-            at += y.pixel;
-        }
+/* Keep the terms of one filter that are not 0, and find their patches. No branch here could be mispredicted. */
+static Index list_terms(const Plan *p, float *restrict terms, const float *restrict winners) {
+    int32_t right = (int32_t)p->pixel_offsets[1], down = (int32_t)p->pixel_offsets[p->width];
+    int32_t *restrict offsets = p->term_offsets;
+    const int32_t *restrict starts = p->window_offsets;
+    Index windows = count_pixels(&p->layer->y), count = 0, active = 0;
+    FOR (i, windows) offsets[i] = starts[i] + ((int32_t)winners[i] & 1) * right + ((int32_t)winners[i] >> 1) * down;
+    FOR (i, windows) active += terms[i] != 0;
+    /* Sorting out a term costs about as much as adding three vectors. */
+    if ((windows - active) * p->layer->window.height * p->run < 3 * LANES * windows) return windows;
+    FOR (i, windows) {
+        uint32_t g;
+        memcpy(&g, terms + i, sizeof g);
+        memcpy(terms + count, &g, sizeof g);
+        offsets[count] = offsets[i];
+        count += g != 0;
+    }
     return count;
 }
 
@@ -79,14 +81,21 @@ static float multiply_by_zero(const Plan *p, const float *x) {
 }
 
 void winners_add_weight_gradient(const Plan *p, Index first, Index count) {
+    const Tensor y = p->layer->y;
+    Index windows = count_pixels(&y), row = spread(windows);
+    if (first == 0)
+        FOR (r, y.height)
+            FOR (c, y.width) p->window_offsets[r * y.width + c] = (int32_t)p->pixel_offsets[2 * (r * p->width + c)];
     FOR (n, count) {
+        transpose(windows, p->filters, gradient_of(&y, first + n), y.pixel, p->terms, row, true);
+        transpose(windows, p->filters, p->layer->saved + (first + n) * y.example, y.pixel, p->winners, row, true);
         const float *x = p->x + n * p->x_image;
         /* A skipped patch must not hide an infinite input. */
         float skipped = multiply_by_zero(p, x);
         FOR (f, p->filters) {
             float *dw = p->dw + f * p->layer->window.height * p->run;
-            Index terms = list_terms(p, first + n, f);
-            if (terms) add_patches(p, terms, x, dw);
+            Index terms = list_terms(p, p->terms + f * row, p->winners + f * row);
+            if (terms) add_patches(p, p->terms + f * row, terms, x, dw);
             dw[0] += skipped;
         }
     }

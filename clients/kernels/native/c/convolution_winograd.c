@@ -1,7 +1,5 @@
 /* 3x3 and 5x5 convolutions with Winograd's algorithm: a 4x4 tile of z takes 36 or 64 products instead of 144 or 400.
- * For each point of a tile, m [tile][out] = v [tile][channel] u [channel][out].
- *
- * A color image has too few channels to fill a vector. It is transformed only from row to row (WINOGRAD_ROWS). */
+ * For each point of a tile, m [tile][out] = v [tile][channel] u [channel][out]. */
 #include "convolution.h"
 #include "winograd.h"
 
@@ -123,65 +121,11 @@ INLINE void restore_outputs(Index points, const Plan p, const Plan *plan, const 
     }
 }
 
-/* w [channel][row][column][out] -> u [point][column][channel][out] */
-INLINE void transform_filter_rows(Index points, const Plan p, float *u) {
-    Index k = points - TILE + 1;
-    Vec in[MAX_POINTS], out[MAX_POINTS];
-    FOR (i, p.channels)
-        FOR (c, k)
-            FOR_VECTORS (f, p.out) {
-                UNROLL (r, k) in[r] = load(p.w + ((i * k + r) * k + c) * p.out + f);
-                evaluate(points, k, in, out);
-                UNROLL (r, points)
-                    store(u + r * p.u_plane + (c * p.in + i) * p.out + f, times(get_scale(points, r), out[r]));
-            }
-}
-
-/* Compute the band of z whose patches start at x. */
-INLINE void convolve_rows(Index points, const Plan p, const float *x) {
-    Vec in[MAX_POINTS], out[MAX_POINTS];
-    FOR_VECTORS (i, p.x_row) {
-        UNROLL (r, points) in[r] = load(x + r * p.x_row + i);
-        transform_input(points, in, out);
-        UNROLL (r, points) store(p.v + r * p.v_plane + i, out[r]);
-    }
-    multiply(&(Product){.rows = p.width,
-                        .columns = p.out,
-                        .depth = (points - TILE + 1) * p.in,
-                        .planes = points,
-                        .a = p.v,
-                        .a_row = p.in,
-                        .a_step = 1,
-                        .a_plane = p.v_plane,
-                        .b = p.u,
-                        .b_row = p.out,
-                        .b_plane = p.u_plane,
-                        .c = p.m,
-                        .c_row = p.out,
-                        .c_plane = p.m_plane});
-    FOR_VECTORS (i, p.z_row) {
-        UNROLL (r, points) in[r] = load(p.m + r * p.m_plane + i);
-        evaluate_transposed(points, TILE, in, out);
-        UNROLL (r, TILE) store(p.z + r * p.z_row + i, out[r]);
-    }
-}
-
 static Index count_planes(const Plan *p) { return p->area == 9 ? 36 : 64; }
 
-void winograd_prepare_forward(const Plan *p) {
-    if (p->layer->algorithm == WINOGRAD_ROWS) WITH_POINTS(transform_filter_rows, p, p->u);
-    else WITH_POINTS(transform_filters, p, p->channels, p->out);
-}
+void winograd_prepare_forward(const Plan *p) { WITH_POINTS(transform_filters, p, p->channels, p->out); }
 
 void winograd_forward(const Plan *p, Index first, Index count) {
-    if (p->layer->algorithm == WINOGRAD_ROWS) {
-        FOR (n, count)
-            for (Index top = 0; top < p->height; top += TILE) {
-                WITH_POINTS(convolve_rows, p, p->x + n * p->x_image + top * p->x_row);
-                finish_band(p, first + n, top);
-            }
-        return;
-    }
     Tiles tiles;
     for (Index done = 0; next_tiles(p, count, &done, &tiles);) {
         WITH_POINTS(transform_images, p, &tiles);

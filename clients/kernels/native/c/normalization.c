@@ -48,6 +48,7 @@ static void sum_moments(const Tensor *t, const Range r) {
             Index count = least(BLOCK, r.rows - start);
             Vec center = load(x), sum = zero(), square = zero();
             FOR (i, count) {
+                prefetch(x, (i + BLOCK) * r.step);
                 Vec deviation = sub(load(x + i * r.step), center);
                 sum = add(sum, deviation);
                 square = add(square, mul(deviation, deviation));
@@ -104,8 +105,11 @@ void norm_forward(const Call *call, const Layer *layer) {
             FOR_VECTORS (f, layer->x.channels) {
                 Vec scale = mul(load_parameter(call, layer->weight, f, 1), load(r.inverse + f));
                 Vec bias = load_parameter(call, layer->bias, f, 0), mean = load(r.mean + f);
-                for (Index at = start * step + f, end = least(start + BLOCK, r.rows) * step; at < end; at += step)
+                for (Index at = start * step + f, end = least(start + BLOCK, r.rows) * step; at < end; at += step) {
+                    prefetch(x, at + BLOCK * step);
+                    prefetch(y, at + BLOCK * step);
                     store(y + at, larger(lowest, mad(sub(load(x + at), mean), scale, bias)));
+                }
             }
     }
 }
@@ -118,8 +122,11 @@ static void sum_gradients(const Layer layer, const Range r) {
         FOR_VECTORS (f, layer.x.channels) {
             Vec mean = load(r.mean + f), sum = zero(), product = zero();
             for (Index at = start * r.step + f, end = least(start + BLOCK, r.rows) * r.step; at < end; at += r.step) {
+                prefetch(x, at + BLOCK * r.step);
+                prefetch(dy, at + BLOCK * r.step);
                 Vec g = load(dy + at);
                 if (layer.has_relu) {
+                    prefetch(y, at + BLOCK * r.step);
                     g = relu_gradient(load(y + at), g);
                     store(dy + at, g);
                 }
@@ -155,8 +162,12 @@ static void write_input_gradient(const Call *call, const Layer *layer, const Ran
     for (Index start = 0; start < r.rows; start += BLOCK)
         FOR_VECTORS (f, channels) {
             Vec a = load(r.a + f), b = load(r.b + f), c = load(r.c + f), mean = load(r.mean + f);
-            for (Index at = start * r.step + f, end = least(start + BLOCK, r.rows) * r.step; at < end; at += r.step)
+            for (Index at = start * r.step + f, end = least(start + BLOCK, r.rows) * r.step; at < end; at += r.step) {
+                prefetch(x, at + BLOCK * r.step);
+                prefetch(dy, at + BLOCK * r.step);
+                prefetch(dx, at + BLOCK * r.step);
                 store(dx + at, mad(a, load(dy + at), mad(b, sub(load(x + at), mean), c)));
+            }
         }
 }
 

@@ -48,6 +48,9 @@ INLINE Index round_up(Index a, Index b) { return divide_up(a, b) * b; }
 INLINE void clear(float *to, Index count) { memset(to, 0, (size_t)count * sizeof(float)); }
 INLINE void copy(float *to, const float *from, Index count) { memcpy(to, from, (size_t)count * sizeof(float)); }
 
+/* A pass over a whole batch fetches so many floats ahead, because the processor stops at the end of each page. */
+#define AHEAD 512
+
 /* The address may lie beyond the array, where pointer arithmetic is undefined. */
 INLINE void prefetch(const float *base, Index offset) {
     // NOLINTNEXTLINE(performance-no-int-to-ptr)
