@@ -131,7 +131,9 @@ def test_a_value_that_is_not_finite_reaches_the_update_as_in_pytorch(bad, activa
     x, y = torch.randn(4, 1, 20, 20), torch.randint(3, (4,))
     [x, *module.parameters()][place].data.view(-1)[1] = bad
     ours, theirs = compute_gradient(*open_network(module, x, y))[1], differentiate(module, x, y)[1]
-    assert np.isfinite(ours).all() == np.isfinite(theirs).all()
+    start = torch.from_numpy(flatten(module.parameters()))
+    ours, theirs = ((start - torch.from_numpy(gradient)) - start for gradient in (ours, theirs))
+    assert ours.isfinite().all() == theirs.isfinite().all()
 
 
 def test_python_checks_what_the_library_would_read():

@@ -28,6 +28,9 @@ def _open() -> ctypes.CDLL | str:
     if not is_supported:
         return f"this processor lacks the AVX2 of the native library; `{BUILD_COMMAND} --portable` builds a slow one"
     library.fedsim_scratch_size.restype = ctypes.c_int64
+    library.fedsim_sum_squares.restype = ctypes.c_double
+    library.fedsim_sum_squares.argtypes = [ctypes.c_void_p, ctypes.c_int64]
+    library.fedsim_add_rows.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64] * 2
     return library
 
 

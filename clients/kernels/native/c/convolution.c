@@ -38,7 +38,7 @@ static Plan make_plan(const Layer *layer, float *scratch) {
     const Window *k = &layer->window;
     Index backward = layer->y.gradient != NULL, pixels = p.height * p.width;
     p.x = reserve(&p, scratch, p.group * p.x_image);
-    p.z = reserve(&p, scratch, most(TILE * p.z_row, backward * p.group * p.z_image));
+    p.z = reserve(&p, scratch, most(TILE * p.z_row, p.group * p.z_image));
     p.w = reserve(&p, scratch, p.area * p.in * p.out);
     p.bias = reserve(&p, scratch, p.out);
     p.tap_offsets = reserve(&p, scratch, 2 * p.taps);
@@ -56,7 +56,7 @@ static Plan make_plan(const Layer *layer, float *scratch) {
     }
     p.dx = reserve(&p, scratch, backward * p.group * p.x_image);
     p.dw = reserve(&p, scratch, backward * k->height * p.run * p.out);
-    p.flat = reserve(&p, scratch, backward * p.filters * p.taps);
+    p.flat = reserve(&p, scratch, backward * STRIP * p.taps);
     p.patches = reserve(&p, scratch, backward * PATCHES * p.area * p.in);
     Index windows = backward * layer->skips_losers * spread(count_pixels(&layer->y));
     p.terms = reserve(&p, scratch, p.filters * windows);
@@ -121,13 +121,13 @@ static void crop_gradients(const Plan *p, Index first, Index count) {
         FOR (r, x->height) copy_row(gradient_of(x, first + n) + r * length, p->dx + locate_row(p, n, r), length);
 }
 
-void finish_band(const Plan *plan, Index n, Index top) {
+void finish_band(const Plan *plan, const float *band, Index n, Index top) {
     const Layer layer = *plan->layer;
     Index out = plan->out, row = plan->z_row, rows = least(TILE, plan->height - top);
     for (Index r = 0; r < rows; r += 1 + layer.has_pool)
         FOR_VECTORS (f, out) {
             Vec bias = load(plan->bias + f);
-            const float *z = plan->z + r * row + f;
+            const float *z = band + r * row + f;
             Index at = n * layer.y.example + ((top + r) >> layer.has_pool) * layer.y.width * out + f;
             for (Index c = 0; c < layer.y.width * out; c += out) {
                 const float *a = z + (c << layer.has_pool);
@@ -201,24 +201,32 @@ static const float *unpool(const Plan *p, Index first, Index count) {
     return p->z;
 }
 
-static void deliver_gradients(const Call *call, const Plan *p, Index n) {
-    const Layer *layer = p->layer;
-    const Window k = layer->window;
-    deliver(call, layer->bias, n, p->bias);
-    if (!trains(layer->weight)) return;
-    if (!layer->skips_losers) {
-        transpose(p->taps, p->filters, p->dw, p->out, p->flat, p->taps, false);
-    } else if (p->in % LANES == 0) {
-        FOR (f, p->filters)
-            transpose(p->area, p->channels, p->dw + f * p->area * p->in, p->in, p->flat + f * p->taps, p->area, false);
-    } else {
-        float *to = p->flat;
-        FOR (f, p->filters)
+/* Bring the gradients of some filters into PyTorch's order. */
+static void reorder_filters(const Plan *p, Index first, Index count) {
+    const Window k = p->layer->window;
+    if (!p->layer->skips_losers) {
+        transpose(p->taps, count, p->dw + first, p->out, p->flat, p->taps, false);
+        return;
+    }
+    FOR (f, count) {
+        const float *dw = p->dw + (first + f) * k.height * p->run;
+        float *to = p->flat + f * p->taps;
+        if (p->in % LANES == 0) transpose(p->area, p->channels, dw, p->in, to, p->area, false);
+        else
             FOR (i, p->channels)
                 FOR (r, k.height)
-                    FOR (c, k.width) *to++ = p->dw[(f * k.height + r) * p->run + c * p->in + i];
+                    FOR (c, k.width) *to++ = dw[r * p->run + c * p->in + i];
     }
-    deliver(call, layer->weight, n, p->flat);
+}
+
+static void deliver_gradients(const Call *call, const Plan *p, Index n) {
+    deliver(call, p->layer->bias, n, p->bias);
+    if (!trains(p->layer->weight)) return;
+    for (Index first = 0; first < p->filters; first += STRIP) {
+        Index count = least(STRIP, p->filters - first);
+        reorder_filters(p, first, count);
+        deliver_part(call, p->layer->weight, n, p->flat, first * p->taps, count * p->taps);
+    }
 }
 
 /* Compute dx of the examples from `start` to `end`, and deliver the sum of their parameters' gradients. */

@@ -6,7 +6,8 @@
 #include "matrix.h"
 
 #define TILE ((Index)4)     /* The side of a Winograd tile of z, and the height of a band of z. */
-#define PATCHES ((Index)24) /* The direct algorithm computes the gradients of so many patches at a time. */
+#define STRIP ((Index)16)   /* So many filters are updated at a time. */
+#define PATCHES ((Index)48) /* The direct algorithm computes the gradients of so many patches at a time. */
 
 typedef struct {
     const Layer *layer;
@@ -22,7 +23,7 @@ typedef struct {
     float *z;               /* A band of z, or the gradient of a group's z in whole tiles. */
     float *w;               /* [channel][area][out] in the forward pass, [filter][area][in] in the backward pass */
     float *dw;              /* [channel][area][out], or [filter][row][run] from the winners */
-    float *flat;            /* dw in PyTorch's order */
+    float *flat;            /* A strip of dw in PyTorch's order */
     float *bias;            /* [out], or its gradient */
     float *u, *du;          /* The transformed filters, and their gradient. */
     float *v, *m;           /* The transformed tiles of x and of z. */
@@ -51,7 +52,7 @@ INLINE void finish_window(const Layer *layer, Index at, Vec bias, Vec a, Vec b, 
 }
 
 /* Turn the band of z that starts at row `top` into y. */
-void finish_band(const Plan *plan, Index n, Index top);
+void finish_band(const Plan *plan, const float *band, Index n, Index top);
 
 /* These take the group of `count` images that starts with example `first`. */
 void direct_forward(const Plan *plan, Index first, Index count);

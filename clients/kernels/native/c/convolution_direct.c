@@ -1,52 +1,40 @@
 /* A convolution of any size and stride as matrix products that read their patches in place. */
 #include "convolution.h"
 
-/* So many floats of a product's right factor stay in the first-level cache. Splitting a sum there changes no bit. */
-enum { CACHED = 4096 };
-
-static void multiply_in_parts(Product p) {
-    Index depth = p.depth, part = divide_up(depth, divide_up(depth, most(32, CACHED / p.columns)));
-    for (Index done = 0; done < depth; done += part) {
-        Product next = p;
-        next.depth = least(part, depth - done);
-        next.a_steps += done;
-        next.b += done * p.b_row;
-        next.adds = p.adds || done;
-        multiply(&next);
-    }
-}
-
-/* z [pixel][out] = patches [pixel][tap] w [tap][out] */
+/* z [pixel][out] = patches [pixel][tap] w [tap][out], for each band of a large image, or a group of small ones. */
 void direct_forward(const Plan *p, Index first, Index count) {
-    FOR (n, count)
-        for (Index top = 0; top < p->height; top += TILE) {
-            multiply_in_parts((Product){.rows = least(TILE, p->height - top) * p->width,
-                                        .columns = p->out,
-                                        .depth = p->taps,
-                                        .a = p->x,
-                                        .a_rows = p->pixel_offsets + (n * p->height + top) * p->width,
-                                        .a_steps = p->tap_offsets,
-                                        .b = p->w,
-                                        .b_row = p->out,
-                                        .c = p->z,
-                                        .c_row = p->out});
-            finish_band(p, first + n, top);
-        }
+    Index all = count * p->height, step = p->group > 1 ? all : TILE;
+    for (Index top = 0; top < all; top += step) {
+        Index rows = least(step, all - top);
+        multiply(&(Product){.rows = rows * p->width,
+                            .columns = p->out,
+                            .depth = p->taps,
+                            .a = p->x,
+                            .a_rows = p->pixel_offsets + top * p->width,
+                            .a_steps = p->tap_offsets,
+                            .b = p->w,
+                            .b_row = p->out,
+                            .c = p->z,
+                            .c_row = p->out});
+        FOR (n, count)
+            for (Index r = 0; r < rows / count; r += TILE)
+                finish_band(p, p->z + n * p->z_image + r * p->z_row, first + n, top + r);
+    }
 }
 
 /* dw [tap][out] += patches^T dz */
 void direct_add_weight_gradient(const Plan *p, const float *dz, Index count) {
-    multiply_in_parts((Product){.rows = p->taps,
-                                .columns = p->out,
-                                .depth = count * p->height * p->width,
-                                .a = p->x,
-                                .a_rows = p->tap_offsets,
-                                .a_steps = p->pixel_offsets,
-                                .b = dz,
-                                .b_row = p->out,
-                                .c = p->dw,
-                                .c_row = p->out,
-                                .adds = true});
+    multiply(&(Product){.rows = p->taps,
+                        .columns = p->out,
+                        .depth = count * p->height * p->width,
+                        .a = p->x,
+                        .a_rows = p->tap_offsets,
+                        .a_steps = p->pixel_offsets,
+                        .b = dz,
+                        .b_row = p->out,
+                        .c = p->dw,
+                        .c_row = p->out,
+                        .adds = true});
 }
 
 /* The patches' gradients are dz w, and each is added where its patch was read. */

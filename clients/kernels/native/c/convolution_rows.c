@@ -74,6 +74,6 @@ void rows_forward(const Plan *p, Index first, Index count) {
             else if (p->area == 9) convolve_band(3, 3, *p, x);
             else if (p->in == 1) convolve_band(5, 1, *p, x);
             else convolve_band(5, 3, *p, x);
-            finish_band(p, first + n, top);
+            finish_band(p, p->z, first + n, top);
         }
 }

@@ -117,7 +117,7 @@ INLINE void restore_outputs(Index points, const Plan p, const Plan *plan, const 
             TRANSFORM(points, TILE, evaluate_transposed(points, TILE, in, out), load(m + (r * points + c) * p.m_plane),
                       store(z + r * p.z_row + c * p.out, out[c]));
         }
-        if (tiles->at[t].left + TILE >= p.width) finish_band(plan, first + tiles->at[t].image, tiles->at[t].top);
+        if (tiles->at[t].left + TILE >= p.width) finish_band(plan, p.z, first + tiles->at[t].image, tiles->at[t].top);
     }
 }
 

@@ -18,30 +18,19 @@ void deliver_part(const Call *call, const Parameter *p, Index n, const float *gr
     }
 }
 
-/* In float64, no square of a float32 overflows or vanishes. */
-static double sum_squares(const float *x, Index count) {
-    enum { CHAINS = 16 };
-    double sums[CHAINS] = {0}, total = 0;
-    Index i = 0;
-    for (; i + CHAINS <= count; i += CHAINS)
-        FOR (k, CHAINS) sums[k] += (double)x[i + k] * x[i + k];
-    for (; i < count; i++) total += (double)x[i] * x[i];
-    FOR (k, CHAINS) total += sums[k];
-    return total;
-}
-
 /* A dense weight's gradient is an outer product, whose norm is the product of two norms (arXiv 1510.01799). */
 static float find_clipping_factor(const Call *call, Index n) {
     const float *row = call->rows + n * call->row_size;
     double square = 0;
     FOR (l, call->num_layers) {
         const Layer *layer = call->layers + l;
-        if (trains(layer->bias)) square += sum_squares(row + layer->bias->column, layer->bias->size);
+        if (trains(layer->bias)) square += fedsim_sum_squares(row + layer->bias->column, layer->bias->size);
         if (!trains(layer->weight)) continue;
         const float *part = row + layer->weight->column;
         if (layer->kind == DENSE)
-            square += sum_squares(part, layer->y.channels) * sum_squares(values_of(&layer->x, n), layer->x.channels);
-        else square += sum_squares(part, layer->weight->size);
+            square += fedsim_sum_squares(part, layer->y.channels) *
+                      fedsim_sum_squares(values_of(&layer->x, n), layer->x.channels);
+        else square += fedsim_sum_squares(part, layer->weight->size);
     }
     if (!(square <= FLT_MAX)) return 0;
     return sqrt(square) > call->bound ? (float)(call->bound / sqrt(square)) : 1;

@@ -3,7 +3,7 @@
 #include "sgd.h"
 
 typedef enum { STRIDED, GATHERED, DESCENDING } Form;
-enum { MAX_ROWS = 8, MAX_VECTORS = 3 };
+enum { MAX_ROWS = 8, MAX_VECTORS = 3, PANEL = 4096 };
 
 typedef struct {
     Index first_row, end_row, first_column, end_column;
@@ -96,7 +96,7 @@ INLINE void multiply_columns(Index tallest, Index vectors, const Product *p, Ind
     BLOCK_PRODUCTS[vectors][height][form](p, (Block){split, p->rows, first, end});
 }
 
-void multiply(const Product *p) {
+static void multiply_cached(const Product *p) {
     if (p->columns == LANES) {
         multiply_columns(8, 1, p, 0, LANES);
         return;
@@ -104,6 +104,44 @@ void multiply(const Product *p) {
     Index paired = p->columns % (2 * LANES) ? p->columns - 3 * LANES : p->columns;
     if (paired) multiply_columns(6, 2, p, 0, paired);
     if (paired < p->columns) multiply_columns(4, 3, p, paired, p->columns);
+}
+
+/* Take one plane's b in panels that stay in the first-level cache. Splitting a sum in this way changes no bit. */
+static void multiply_panels(const Product *p, Index plane) {
+    _Alignas(64) float panel[PANEL];
+    Index width = round_up(divide_up(p->columns, divide_up(p->columns, 64)), p->columns > 64 ? 2 * LANES : LANES);
+    Index depth = divide_up(p->depth, divide_up(p->depth, PANEL / width));
+    Product part = *p;
+    part.planes = 0;
+    for (Index k = 0; k < p->depth; k += depth)
+        for (Index j = 0; j < p->columns; j += width) {
+            part.depth = least(depth, p->depth - k);
+            part.columns = least(width, p->columns - j);
+            part.a = p->a + plane * p->a_plane + k * p->a_step;
+            part.a_steps = p->a_steps ? p->a_steps + k : NULL;
+            part.b = p->b + plane * p->b_plane + k * p->b_row + j;
+            part.c = p->c + plane * p->c_plane + j;
+            part.adds = p->adds || k > 0;
+            /* Rows that lie far apart may share a set of the cache. */
+            if (p->b_row > width) {
+                const float *b = part.b;
+                Index row = p->b_row, columns = part.columns;
+                FOR (i, part.depth)
+                    FOR_VECTORS (v, columns) {
+                        prefetch(b, i * row + v + width);
+                        store(panel + i * width + v, load(b + i * row + v));
+                    }
+                part.b = panel;
+                part.b_row = width;
+            }
+            multiply_cached(&part);
+        }
+}
+
+void multiply(const Product *p) {
+    if (p->sgd || p->depth * p->columns <= PANEL || p->depth < 48 || p->rows < 18) multiply_cached(p);
+    else
+        FOR (plane, most(p->planes, 1)) multiply_panels(p, plane);
 }
 
 INLINE void transpose_tile(Index rows, Index columns, Index lanes, const float *from, Index from_row, float *to,

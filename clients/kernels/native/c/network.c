@@ -1,8 +1,6 @@
 /* The library's entry points, from single passes to all steps of a client. */
 #include "network.h"
 
-#define EXPORT __attribute__((visibility("default")))
-
 static const struct {
     Pass *forward, *backward;
 } PASSES[] = {

@@ -6,6 +6,8 @@
 
 #include "vector.h"
 
+#define EXPORT __attribute__((visibility("default")))
+
 /* A batch as [example][row][column][channel]. A flat tensor is one pixel. */
 typedef struct {
     float *values;
@@ -144,6 +146,7 @@ Index dense_scratch_size(const Layer *layer);
 Index convolution_scratch_size(const Layer *layer);
 Index norm_scratch_size(const Layer *layer);
 
+EXPORT double fedsim_sum_squares(const float *x, Index count);
 void load_examples(const Call *call);
 void undo_relu(const Layer *layer, Index n);
 double cross_entropy(const Call *call, const Tensor *logits);
