@@ -49,7 +49,7 @@ def use_every_level(seed):
     loss, gradient = compute_gradient(network, batch)
     network.descend(gradient, 0.01)
     loss += network.take_step(batch, 0.01) if masks else network.train(examples, size, [size, 2], [0.01, 0.02])
-    network.backward(torch.ones_like(network.forward(batch)), gradient)
+    network.backward([torch.ones_like(network.predict(batch))], gradient)
     if not network.program.batch_norms:
         network.add_clipped_gradients(batch, gradient, 0.5)
     evaluator, batch = open_network(module.eval(), x)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ctypes import addressof, c_char
 from typing import Any
 
 import numpy as np
@@ -29,10 +30,12 @@ def get_address(array: npt.NDArray[Any] | None, size: int, dtype: npt.DTypeLike 
     """Return the address of an array, after checking that the library can read `size` entries there."""
     if array is None:
         return None
-    if array.dtype != dtype or array.size != size or not (array.flags.c_contiguous and array.flags.aligned):
+    flags = array.flags
+    if array.dtype != dtype or array.size != size or not (flags.c_contiguous and flags.aligned):
         found = f"{array.dtype} of shape {array.shape} and strides {array.strides}"
         raise ValueError(f"the native kernel needs {size} contiguous entries of {np.dtype(dtype)}, got {found}")
-    return array.ctypes.data
+    # `array.ctypes` takes three times as long.
+    return addressof(c_char.from_buffer(array.data)) if size and flags.writeable else array.ctypes.data
 
 
 def as_floats(array: npt.NDArray[Any]) -> Floats:

@@ -22,6 +22,7 @@ from fedsim.clients.batches import Batches, draw_batches
 from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.native.arrays import LINE, Floats, as_floats, round_up
+from fedsim.clients.kernels.native.built_in_model import BuiltInModel
 from fedsim.clients.kernels.native.examples import Batch, Dataset, Examples
 from fedsim.clients.kernels.native.model import HookedNetworks, NativeModel
 from fedsim.clients.kernels.native.network import BatchLoss, Network, Sgd
@@ -233,11 +234,26 @@ class _Client:
         networks, hooks = self._lane.networks, self._lane.hooks
         assert networks is not None
         assert hooks is not None
-        return NativeModel(networks, hooks, torch.from_numpy(self._kernel.weights), self.statistics)
+        is_built_in = all(method.is_built_in for method in hooks.batch_hooks + hooks.loss_hooks + hooks.gradient_hooks)
+        # A custom loss may modify the output, which autograd forbids for a leaf.
+        kind = BuiltInModel if is_built_in and not hooks.runner.loss.is_custom else NativeModel
+        return kind(networks, hooks, torch.from_numpy(self._kernel.weights), self.statistics)
+
+    def _announce_batches(self, model: BuiltInModel, dataset: Dataset) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield the batches, and tell the model where each lies among the round's distinct examples."""
+        positions = self._lane.batches.positions[self._row, : len(self._sizes)]
+        distinct = np.flatnonzero(np.bincount(positions.reshape(-1)))
+        model.examples = dataset.select(self._id, distinct, None)
+        for rows, (x, y) in zip(distinct.searchsorted(positions), self._load_batches(), strict=True):
+            model.x, model.rows = x, rows[: x.shape[0]]
+            yield x, y
 
     def _run_batch_hooks(self, hooks: LaneHooks) -> Iterator[Batch | Step]:
         """Yield each step's batch, or the hooks' own step if they change the gradient."""
-        for number, batch in enumerate(self._load_batches(), 1):
+        batches, dataset = self._load_batches(), self._kernel.dataset
+        if isinstance(self._model, BuiltInModel) and dataset is not None and not (self._augment or hooks.batch_hooks):
+            batches = self._announce_batches(self._model, dataset)
+        for number, batch in enumerate(batches, 1):
             self._model.derive_key = partial(self._derive_key, number)
             rate = self._lane.settings.for_local_step(number).rate
             positions = self._lane.batches.positions[self._row, number - 1]
@@ -275,7 +291,7 @@ class _Client:
     def _differentiate(self, batch: Batch | Step, number: int, weights: Floats) -> tuple[float, Floats]:
         if isinstance(batch, Step):
             assert self._lane.hooks is not None
-            with self._model.holding(torch.from_numpy(weights)):
+            with nullcontext() if weights is self._kernel.weights else self._model.holding(torch.from_numpy(weights)):
                 loss, flat = self._lane.hooks.compute_gradient(batch)
             return loss.item(), as_floats(flat.numpy())
         gradient = self._kernel.gradient

@@ -87,6 +87,12 @@ class Program:
     sizes: list[int]
     statistics: Statistics
     dropouts: list[tuple[Node, Shape, float]]
+    features: tuple[Value, ...] = ()
+    """Flat values that a pass returns after the output, and whose gradients it takes."""
+
+    @cached_property
+    def results(self) -> tuple[Value, ...]:
+        return self.nodes[-1].output, *self.features
 
     @cached_property
     def offsets(self) -> list[int]:

@@ -49,15 +49,15 @@ class Memory:
         size = self.capacity * value.example_stride
         return self._free[size].pop() if self._free[size] else self._allocate(size)
 
-    def _view_output(self, block: Floats) -> Floats:
-        return block.reshape(self.capacity, -1)[:, : self._program.nodes[-1].output.channels]
+    def _view_results(self, blocks: dict[Value, Floats]) -> list[Floats]:
+        return [blocks[value].reshape(self.capacity, -1)[:, : value.channels] for value in self._program.results]
 
     def _place_values(self, for_training: bool) -> None:
         program = self._program
         blocks = {program.input: self._take_for(program.input)}
         last_readers = {value: node for node in program.nodes for value in node.inputs}
         self.input = _describe(program.input, blocks[program.input])
-        needed = _list_saved_values(program) if for_training else set()
+        needed = _list_saved_values(program) if for_training else set(program.features)
         for node, layer in zip(program.nodes, self.layers, strict=True):
             blocks[node.output] = self._take_for(node.output)
             layer.y = _describe(node.output, blocks[node.output])
@@ -70,7 +70,7 @@ class Memory:
             for value in dict.fromkeys(node.inputs):
                 if last_readers[value] is node and value not in needed:
                     self._free[len(blocks[value])].append(blocks[value])
-        self.output = self._view_output(blocks[program.nodes[-1].output])
+        self.results = self._view_results(blocks)
 
     def _place_gradients(self) -> None:
         nodes = self._program.nodes
@@ -78,8 +78,8 @@ class Memory:
         for node in nodes:
             if node.weight is not None or node.bias is not None or trained.intersection(node.inputs):
                 trained.add(node.output)
-        totals = {nodes[-1].output: self._take_for(nodes[-1].output)}
-        self.output_gradient = self._view_output(totals[nodes[-1].output])
+        totals = {value: self._take_for(value) for value in self._program.results}
+        self.result_gradients = self._view_results(totals)
         for node, layer in zip(reversed(nodes), reversed(self.layers), strict=True):
             if node.output not in trained:
                 continue

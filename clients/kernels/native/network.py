@@ -69,6 +69,7 @@ class Network:
         self._size = program.offsets[-1]
         self._restrictions: tuple[Collection[int], Collection[int]] = frozenset(), frozenset()
         self._dropout_layers = [program.nodes.index(node) for node, _, _ in program.dropouts]
+        self._result_shapes = [program.output_shape, *((value.channels,) for value in program.features)]
         self._rows = allocate(0)
         self._gradient: Floats | None = None
 
@@ -155,28 +156,32 @@ class Network:
 
     def predict(self, batch: Batch) -> Tensor:
         """Return the outputs of a batch of any size."""
-        return self.forward(*batch.split(self.pass_limit))
+        return self.forward(*batch.split(self.pass_limit))[0]
 
-    def forward(self, *parts: Batch) -> Tensor:
-        """Return the outputs of some batches. The activations of the last one stay for `backward`."""
-        output = torch.empty(sum(part.size for part in parts), *self.program.output_shape, dtype=torch.float32)
-        rows = output.numpy().reshape(output.shape[0], -1)
+    def forward(self, *parts: Batch) -> list[Tensor]:
+        """Return the output and the features of some batches. The activations of the last stay for `backward`."""
+        count, first = sum([part.size for part in parts]), 0
+        # Rounding in PyTorch depends on alignment, so it allocates what it will read.
+        results = [torch.empty((count, *shape), dtype=torch.float32) for shape in self._result_shapes]
         for part in parts:
             memory = self._read(part)
             self._run("forward")
-            rows[: part.size] = memory.output[: part.size]
-            rows = rows[part.size :]
-        return output
+            for result, rows in zip(results, memory.results, strict=True):
+                result.numpy().reshape(count, -1)[first : first + part.size] = rows[: part.size]
+            first += part.size
+        return results
 
-    def backward(self, output_gradient: Tensor, gradient: Floats) -> None:
-        """Write the parameters' gradient, given that of the last output of `forward`."""
+    def backward(self, errors: Sequence[Tensor | None], gradient: Floats) -> None:
+        """Write the parameters' gradient, given those of the results of `forward`."""
         self._point(self.call, "gradient", gradient, self._size)
         self.call.mode = Mode.STORE
-        self._backward(output_gradient)
+        self._backward(*errors)
 
-    def _backward(self, output_gradient: Tensor) -> None:
+    def _backward(self, *errors: Tensor | None) -> None:
         assert self.memory is not None
-        self.memory.output_gradient[: self.call.batch] = output_gradient.numpy().reshape(self.call.batch, -1)
+        count = self.call.batch
+        for rows, error in zip(self.memory.result_gradients, errors, strict=True):
+            rows[:count] = 0 if error is None else error.numpy().reshape(count, -1)
         self._run("backward")
 
     def _differentiate(self, parts: list[Batch], mode: Mode, scale: float, loss: BatchLoss | None) -> float:
@@ -186,7 +191,7 @@ class Network:
         if loss is None:
             self._check_labels(parts[0].examples)
         else:
-            output = self.forward(*parts).requires_grad_()
+            output = self.forward(*parts)[0].requires_grad_()
             with torch.enable_grad():
                 # A custom loss may modify its input.
                 value = loss(output.clone(), parts[0]._replace(size=len(output)).read_targets())
@@ -247,8 +252,11 @@ class Network:
     def _point(
         self, struct: ctypes.Structure, name: str, array: Any, size: int, dtype: npt.DTypeLike = np.float32
     ) -> None:
-        setattr(struct, name, get_address(array, size, dtype))
-        self.arrays[name] = array
+        if self.arrays.get(name) is not array or array is None:
+            # If a timeout interrupts this, the next call sets the pointer again.
+            self.arrays[name] = None
+            setattr(struct, name, get_address(array, size, dtype))
+            self.arrays[name] = array
 
     def _run(self, function: str) -> None:
         assert self.call.weights, "no model is loaded"

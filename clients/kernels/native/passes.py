@@ -7,9 +7,9 @@ up to the features, and PyTorch the few flat layers of the head.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -58,6 +58,19 @@ class Passes:
         self.head_parts = {k: slice(offsets[k], offsets[k + 1]) for k in range(len(weights)) if k not in in_body}
         self._without_gradients = Network(self.program, for_training=False)
         self._idle: list[Network] = []
+        program = lower(table, weights, plan.program.statistics, needs_two_examples=plan.needs_two_examples)
+        self._features = sorted({table.submodules[name][0] for name in watched})
+        inputs = {id(weights[node.weight]): node.inputs[0] for node in program.nodes if node.weight is not None}
+        features = tuple(inputs[id(cast(ops.Dense, table.layers[k].operation).weight)] for k in self._features)
+        self.whole = Network(replace(program, features=features), for_training=table is plan.program.table)
+        """Runs the body and the head, and returns the features too."""
+
+    def describe(self, results: Sequence[Tensor]) -> ForwardPass:
+        """Return the results of `whole` as a pass."""
+        return self._record(results[0], dict(zip(self._features, results[1:], strict=True)))
+
+    def _record(self, output: Tensor, values: Mapping[int, Tensor]) -> ForwardPass:
+        return ForwardPass(output, [(name, module, values.get(index)) for name, module, index in self._calls])
 
     def copy_head(self, params: Tensor) -> dict[int, Tensor]:
         """Return the head's parameters by their index. They are copies, because rounding depends on alignment."""
@@ -76,7 +89,7 @@ class Passes:
         for index, layer in enumerate(self._head, self._cut):
             values[index] = value
             value = self._run_layer(layer, value, head)
-        return ForwardPass(value, [(name, module, values.get(index)) for name, module, index in self._calls])
+        return self._record(value, values)
 
     def _run_layer(self, layer: Layer, x: Tensor, head: Mapping[int, Tensor]) -> Tensor:
         match op := layer.operation:
@@ -121,7 +134,7 @@ class _Body(torch.autograd.Function):
         ctx.network = network
         ctx.passes = passes
         network.load(params.detach().numpy(), statistics)
-        return network.forward(network.draw_masks(Batch.from_tensors(x)))
+        return network.forward(network.draw_masks(Batch.from_tensors(x)))[0]
 
     @staticmethod
     def backward(ctx: Any, error: Tensor) -> tuple[Tensor, None, None, None]:
@@ -129,5 +142,5 @@ class _Body(torch.autograd.Function):
         flat = gradient.numpy()
         for part in ctx.passes.head_parts.values():
             flat[part] = 0
-        ctx.network.backward(error.detach(), flat)
+        ctx.network.backward([error.detach()], flat)
         return gradient, None, None, None

@@ -15,7 +15,7 @@ from fedsim.task import Loss
 from fedsim.task.loss_detection import is_cross_entropy
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
-MIN_PARAMETERS = 20_000
+MIN_PARAMETERS = 60_000
 """A smaller model without convolutions trains faster in PyTorch's lanes, which batch many clients."""
 
 

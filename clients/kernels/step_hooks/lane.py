@@ -132,6 +132,12 @@ class LaneInputs:
             self._tensors[id(array)] = array, self._copy_to_device(array)
         return self._tensors[id(array)][1]
 
+    def holds(self, tensor: Tensor) -> bool:
+        """Whether a tensor is a part of the lane's inputs, which stay the same in all steps."""
+        address = tensor.untyped_storage().data_ptr()
+        inputs = [self.starts, *(own for _, own in self._tensors.values())]
+        return any(own.untyped_storage().data_ptr() == address for own in inputs)
+
     def _copy_to_device(self, array: Any) -> Tensor:
         tensor = array if isinstance(array, Tensor) else get_gpu_tensor(array)
         if tensor is None and self._holds_models(array):

@@ -123,7 +123,7 @@ static void deliver_weight_gradient(const Call *call, const Layer *layer, Part p
 /* One pass over the weights. Without `dy`, they get no gradient. */
 static void visit_weights(const Call *call, const Layer *layer, bool needs_dx, const float *dy, Index dy_row) {
     Index in = layer->x.channels, out = layer->y.channels, whole = in / LANES * LANES;
-    Index widest = most(64, 16384 / call->batch), units = needs_dx ? UNITS : out;
+    Index widest = most(256, 16384 / call->batch), units = !needs_dx ? out : call->batch < 48 ? UNITS : 5 * UNITS;
     Index width = round_up(divide_up(in, divide_up(in, widest)), 2 * LANES);
     for (Part part = {0}; part.column < in; part.column += part.columns) {
         part.columns = part.column < whole ? least(width, whole - part.column) : in - whole;

@@ -1,0 +1,86 @@
+"""A faster model for fedsim's own step hooks, which never differentiate a pass themselves nor change its inputs.
+
+The library runs all layers, and autograd only the loss, from the output and the features. A model that stays the same
+for the round, such as the global one, runs once on each of the client's examples.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedsim.clients.kernels.native.arrays import Floats, Integers
+from fedsim.clients.kernels.native.examples import Batch, Examples
+from fedsim.clients.kernels.native.model import Extra, NativeModel
+from fedsim.clients.kernels.native.passes import Passes
+from fedsim.clients.kernels.step_hooks.models import ForwardPass, StepModel
+
+_MAX_KEPT_FLOATS = 1 << 21
+
+
+class BuiltInModel(NativeModel):
+    """`examples` are all that the client will read in this round, if they are known, and `rows` those of the batch `x`."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.examples: Examples | None = None
+        self.x: Tensor | None = None
+        self.rows: Integers | None = None
+        self._leaves: list[Tensor] | None = None
+        self._kept: dict[tuple[int, ...], list[Floats]] = {}
+
+    def predict(self, x: Tensor) -> ForwardPass:
+        if self._leaves is None:
+            return super().predict(x)
+        if self._training is None or self._leaves or not self.accepts(x):
+            return self._run_module(x, self._params, self._statistics)
+        network = self._training.whole
+        network.load(self._params.detach().numpy(), self._statistics)
+        results = network.forward(network.draw_masks(Batch.from_tensors(x)))
+        self._leaves += [result.requires_grad_() for result in results]
+        return self._training.describe(results)
+
+    def differentiate(self, objective: Callable[[StepModel], tuple[Tensor, Extra]]) -> tuple[Tensor, Extra]:
+        params = self._params
+        self._params = params.detach().requires_grad_()
+        self._leaves = []
+        try:
+            with torch.enable_grad():
+                loss, extra = objective(self)
+            direct: Tensor | None
+            direct, *errors = torch.autograd.grad(loss, [self._params, *self._leaves], allow_unused=True)
+        finally:
+            self._params = params
+            self._leaves = None
+        gradient = torch.empty_like(params) if errors else torch.zeros_like(params)
+        if errors and self._training is not None:
+            self._training.whole.backward(errors, gradient.numpy())
+        return gradient if direct is None else gradient.add_(direct), extra
+
+    def predict_frozen(self, params: Tensor, x: Tensor, buffers: Mapping[str, Tensor]) -> ForwardPass:
+        passes, tensors = self._frozen, (params, *buffers.values())
+        if passes is None or not self.accepts(x):
+            return super().predict_frozen(params, x, buffers)
+        if x is self.x and self.examples is not None:
+            key = tuple(tensor.data_ptr() for tensor in tensors)
+            if key not in self._kept and self._can_keep(passes, len(self.examples), tensors):
+                results = self._run_frozen(passes, params, buffers, Batch(self.examples, 0, len(self.examples)))
+                self._kept[key] = [result.numpy() for result in results]
+            if key in self._kept:
+                return passes.describe([torch.from_numpy(table[self.rows]) for table in self._kept[key]])
+        return passes.describe(self._run_frozen(passes, params, buffers, Batch.from_tensors(x)))
+
+    def _can_keep(self, passes: Passes, count: int, tensors: tuple[Tensor, ...]) -> bool:
+        program = passes.whole.program
+        fits = count * sum(value.channels for value in program.results) <= _MAX_KEPT_FLOATS
+        return fits and not (program.dropouts or program.batch_norms) and all(map(self._lane.holds, tensors))
+
+    def _run_frozen(self, passes: Passes, params: Tensor, buffers: Mapping[str, Tensor], batch: Batch) -> list[Tensor]:
+        network = passes.whole
+        statistics = network.program.statistics.replace(self._start_statistics, buffers)
+        network.load(np.ascontiguousarray(params.detach().numpy(), np.float32), statistics)
+        return network.forward(*network.draw_masks(batch).split(network.pass_limit))
