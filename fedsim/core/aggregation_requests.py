@@ -54,6 +54,9 @@ _Ids = npt.NDArray[np.int64]
 _Rows = npt.NDArray[Any]
 
 
+AddRows = Callable[[Vector | None, Vector, _Rows], Vector]
+
+
 @dataclass(frozen=True)
 class ClientBatchVectors:
     """The updates and stored vectors of a batch of C clients, ready to be added to the sums that the server needs.
@@ -68,6 +71,7 @@ class ClientBatchVectors:
     get_rounded : a function that takes a key of `vectors`, and returns those vectors rounded to their storage
         precision.
     clients : the clients' ids (C,).
+    add_rows : a faster `add_weighted_rows`, if there is one.
     """
 
     positions: Mapping[SumScope, _Ids]
@@ -75,6 +79,7 @@ class ClientBatchVectors:
     memories: Mapping[str, tuple[_Ids, _Rows]]
     get_rounded: Callable[[str], _Rows]
     clients: _Ids
+    add_rows: AddRows | None = None
 
 
 class _AggregationRequest:
@@ -264,13 +269,14 @@ class LinearSum(_AggregationRequest):
         A `total` of None counts as zero.
         """
         positions = terms.positions[self.over]
-        total = add_weighted_rows(
+        add_rows = terms.add_rows or add_weighted_rows
+        total = add_rows(
             total, self.fresh[positions], terms.get_rounded(self.of) if self.stored else terms.vectors[self.of]
         )
         if self.stale is None or self.required_stored_vector_name not in terms.memories:
             return total
         stored_at, rows = terms.memories[self.of]
-        return add_weighted_rows(total, self.stale[positions[stored_at]], rows) if len(stored_at) else total
+        return add_rows(total, self.stale[positions[stored_at]], rows) if len(stored_at) else total
 
     def add_absent_clients_stored_vectors(
         self, total: Vector | None, clients: _Ids, places: _Ids, rows: _Rows

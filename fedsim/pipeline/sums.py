@@ -9,6 +9,7 @@ import numpy as np
 
 from fedsim.core.aggregation_requests import (
     ROUNDING_ERROR_PREFIX,
+    AddRows,
     ClientBatchVectors,
     LinearSum,
     SumScope,
@@ -28,7 +29,8 @@ ROWS_PER_READ = 64
 class RunningSums:
     """One node's part of the requested sums. Lanes must arrive in order of client ID."""
 
-    def __init__(self, run: ClientHookRunner) -> None:
+    def __init__(self, run: ClientHookRunner, add_rows: AddRows | None = None) -> None:
+        self._add_rows = add_rows
         self._run = run
         self._totals: dict[str, Total] = dict.fromkeys(run.task.sums)
         self._delivered: list[Ids] = []
@@ -60,7 +62,7 @@ class RunningSums:
         positions: dict[SumScope, Ids] = {"cohort": task.clients.searchsorted(clients)}
         if task.all_clients is not None:
             positions["all memories"] = task.all_clients.searchsorted(clients)
-        all_terms = ClientBatchVectors(positions, flat, memories, round_to_storage, clients)
+        all_terms = ClientBatchVectors(positions, flat, memories, round_to_storage, clients, self._add_rows)
         for name, request in task.sums.items():
             terms = all_terms
             for select in run.sum_filters:

@@ -30,7 +30,7 @@ SANITIZERS = [
     "-Og",
 ]
 ARM = ["--target=aarch64-linux-gnu", "-Wno-unused-command-line-argument"]
-DIGESTS = {"1": "7a5221dbd3e07659"}
+DIGESTS = {"1": "078ac8ece70f1c1d"}
 
 
 def use_every_level(seed):

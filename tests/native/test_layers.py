@@ -8,6 +8,7 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
+from fedsim.clients.kernels.native import sums
 from fedsim.clients.kernels.native.examples import Batch, Examples
 from fedsim.clients.kernels.native.network import Sgd
 from fedsim.clients.kernels.native.structs import Algorithm, Kind
@@ -134,6 +135,15 @@ def test_a_value_that_is_not_finite_reaches_the_update_as_in_pytorch(bad, activa
     start = torch.from_numpy(flatten(module.parameters()))
     ours, theirs = ((start - torch.from_numpy(gradient)) - start for gradient in (ours, theirs))
     assert ours.isfinite().all() == theirs.isfinite().all()
+
+
+@pytest.mark.parametrize("shape", [(1, 5), (3, 100), (0, 40)])
+def test_the_sums_of_updates_are_taken_in_float64(shape):
+    rng = np.random.default_rng(0)
+    rows, weights, total = 1e30 * rng.random(shape, np.float32), rng.random(shape[0]), rng.random(shape[1])
+    expected = total + sum(weight * row.astype(np.float64) for weight, row in zip(weights, rows, strict=True))
+    assert sums.add_rows(total, weights, rows).tobytes() == expected.tobytes()
+    np.testing.assert_allclose(sums.compute_squared_norms(rows), (rows.astype(np.float64) ** 2).sum(1), rtol=1e-14)
 
 
 def test_python_checks_what_the_library_would_read():

@@ -6,7 +6,7 @@ for the round, such as the global one, runs once on each of the client's example
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import numpy as np
@@ -16,22 +16,34 @@ from torch import Tensor
 from fedsim.clients.kernels.native.arrays import Floats, Integers
 from fedsim.clients.kernels.native.examples import Batch, Examples
 from fedsim.clients.kernels.native.model import Extra, NativeModel
+from fedsim.clients.kernels.native.network import Sgd
 from fedsim.clients.kernels.native.passes import Passes
 from fedsim.clients.kernels.step_hooks.models import ForwardPass, StepModel
 
 _MAX_KEPT_FLOATS = 1 << 21
+_NO_GRADIENT = torch.empty(0)
 
 
 class BuiltInModel(NativeModel):
-    """`examples` are all that the client will read in this round, if they are known, and `rows` those of the batch `x`."""
+    """If they are known, `examples` are all that the client reads in this round, and `rows` those of the batch `x`."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.examples: Examples | None = None
         self.x: Tensor | None = None
-        self.rows: Integers | None = None
+        self.rows: Integers = np.zeros(0, np.int64)
+        self._descends = False
+        if self._training is not None:
+            self._training.whole.restrict()
         self._leaves: list[Tensor] | None = None
         self._kept: dict[tuple[int, ...], list[Floats]] = {}
+
+    def take_steps_itself(self, sgd: Sgd, frozen: Collection[int], private: Collection[int]) -> None:
+        """Let `differentiate` take the SGD step with `rate` where it can. It then returns an empty gradient."""
+        self._descends = True
+        if self._training is not None:
+            self._training.whole.use_optimizer(sgd)
+            self._training.whole.restrict(frozen, private)
 
     def predict(self, x: Tensor) -> ForwardPass:
         if self._leaves is None:
@@ -56,9 +68,13 @@ class BuiltInModel(NativeModel):
         finally:
             self._params = params
             self._leaves = None
-        gradient = torch.empty_like(params) if errors else torch.zeros_like(params)
-        if errors and self._training is not None:
-            self._training.whole.backward(errors, gradient.numpy())
+        if not errors or self._training is None:
+            return torch.zeros_like(params) if direct is None else direct, extra
+        if self._descends and direct is None:
+            self._training.whole.backward_and_descend(errors, self.rate)
+            return _NO_GRADIENT, extra
+        gradient = torch.empty_like(params)
+        self._training.whole.backward(errors, gradient.numpy())
         return gradient if direct is None else gradient.add_(direct), extra
 
     def predict_frozen(self, params: Tensor, x: Tensor, buffers: Mapping[str, Tensor]) -> ForwardPass:
@@ -71,7 +87,7 @@ class BuiltInModel(NativeModel):
                 results = self._run_frozen(passes, params, buffers, Batch(self.examples, 0, len(self.examples)))
                 self._kept[key] = [result.numpy() for result in results]
             if key in self._kept:
-                return passes.describe([torch.from_numpy(table[self.rows]) for table in self._kept[key]])
+                return passes.describe([torch.from_numpy(table.take(self.rows, 0)) for table in self._kept[key]])
         return passes.describe(self._run_frozen(passes, params, buffers, Batch.from_tensors(x)))
 
     def _can_keep(self, passes: Passes, count: int, tensors: tuple[Tensor, ...]) -> bool:

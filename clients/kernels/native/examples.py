@@ -40,6 +40,16 @@ class Examples:
         assert self.y is not None
         return self.y if self.rows is None else self.y[self.rows]
 
+    def read(self, numbers: Integers) -> tuple[Tensor, Tensor]:
+        """Return some standardized examples, without augmentation, and their targets."""
+        x = self.x.take(numbers if self.rows is None else self.rows[numbers], 0).astype(np.float32, copy=False)
+        if self.divisor != 1:
+            x /= np.float32(self.divisor)
+        if self.mean is not None and self.deviation is not None:
+            x -= self.mean
+            x /= self.deviation
+        return torch.from_numpy(x), torch.from_numpy(self.targets[numbers])
+
     @cached_property
     def classes_needed(self) -> float:
         """The least number of outputs that the labels can index; infinite if the targets are no such labels."""

@@ -185,6 +185,13 @@ class _Client:
         else:
             network.restrict()
         if lane.hooks is not None:
+            # Any hook but one on the loss may ask for a gradient.
+            if (
+                is_fused
+                and isinstance(self._model, BuiltInModel)
+                and not (lane.hooks.gradient_hooks or lane.hooks.batch_hooks)
+            ):
+                self._model.take_steps_itself(self._describe_sgd(), lane.settings.frozen, lane.settings.private)
             return self._take_steps(self._run_batch_hooks(lane.hooks), is_fused)
         if kernel.dataset is None:
             return self._take_steps((Batch.from_tensors(x, y) for x, y in self._load_batches()), is_fused)
@@ -244,9 +251,10 @@ class _Client:
         positions = self._lane.batches.positions[self._row, : len(self._sizes)]
         distinct = np.flatnonzero(np.bincount(positions.reshape(-1)))
         model.examples = dataset.select(self._id, distinct, None)
-        for rows, (x, y) in zip(distinct.searchsorted(positions), self._load_batches(), strict=True):
-            model.x, model.rows = x, rows[: x.shape[0]]
-            yield x, y
+        for size, rows in zip(self._sizes, distinct.searchsorted(positions), strict=True):
+            model.rows = rows[:size]
+            model.x, y = model.examples.read(model.rows)
+            yield model.x, y
 
     def _run_batch_hooks(self, hooks: LaneHooks) -> Iterator[Batch | Step]:
         """Yield each step's batch, or the hooks' own step if they change the gradient."""
@@ -255,7 +263,7 @@ class _Client:
             batches = self._announce_batches(self._model, dataset)
         for number, batch in enumerate(batches, 1):
             self._model.derive_key = partial(self._derive_key, number)
-            rate = self._lane.settings.for_local_step(number).rate
+            self._model.rate = rate = self._lane.settings.for_local_step(number).rate
             positions = self._lane.batches.positions[self._row, number - 1]
             step = hooks.begin_step(self._row, number, rate, batch, positions, lambda: self._model)
             yield (
@@ -318,6 +326,8 @@ class _Client:
     def _apply_gradient(
         self, settings: OptimizerStepSettings, gradient: Floats, is_fused: bool, unused: Collection[int]
     ) -> None:
+        if not len(gradient):
+            return
         if is_fused and not unused:
             self._network.descend(gradient, settings.rate)
             return

@@ -54,11 +54,12 @@ class HookedNetworks:
 
 
 class NativeModel(ClippingModel):
-    """A `StepModel` on flat parameters and statistics. `derive_key` gives the seed of the step's random draws."""
+    """A `StepModel` on flat parameters and statistics. The kernel sets each step's `rate` and `derive_key`, its seed."""
 
     def __init__(self, networks: HookedNetworks, lane: LaneInputs, params: Tensor, statistics: Floats) -> None:
         self.unused: Collection[int] = ()
         self.derive_key: Callable[[], int] = int
+        self.rate = 0.0
         self._plan = networks.plan
         self._whole = networks.whole
         self._lane = lane

@@ -177,6 +177,12 @@ class Network:
         self.call.mode = Mode.STORE
         self._backward(*errors)
 
+    def backward_and_descend(self, errors: Sequence[Tensor | None], rate: float) -> None:
+        """Take one SGD step with the gradient that `backward` would write."""
+        self.call.sgd.rate = rate
+        self.call.mode = Mode.DESCEND
+        self._backward(*errors)
+
     def _backward(self, *errors: Tensor | None) -> None:
         assert self.memory is not None
         count = self.call.batch
