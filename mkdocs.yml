@@ -74,6 +74,7 @@ nav:
       - Migrate to fedsim: how-to/migrate.md
   - Scale up:
       - how-to/performance.md
+      - how-to/native-kernel.md
       - GPUs: how-to/gpus.md
       - Clusters and containers: how-to/clusters.md
   - Explanation:

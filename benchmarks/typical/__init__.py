@@ -11,7 +11,8 @@ its serial engine, and also writes its run folder and its database. Both sides s
 Both sides get the same module class, file, clients and cohorts. The plain loop's rounds run inside a fedsim callback,
 in the order F P P F F P ..., so the two take turns under the same machine load. Each round gives one ratio of CPU
 times (plain loop / fedsim; above 1 means that fedsim is faster), and `speed` is their median. `whole` is the ratio of
-the totals, including loading, set-up and the final files, but not imports.
+the totals, including loading, set-up and the final files, but not imports. `peak` is fedsim's share of the core's
+peak rate, and `JAX` its speed over JAX, both as in `benchmarks.native`.
 
 The plain loop is a strong baseline: it keeps the data in tensors, has no DataLoader, augments whole batches, and
 profits from the allocator settings that fedsim makes in this process.

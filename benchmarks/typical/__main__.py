@@ -23,17 +23,18 @@ from benchmarks.typical.workloads import EXTRA_WORKLOADS, WORKLOADS, Workload
 ALL_WORKLOADS = WORKLOADS | EXTRA_WORKLOADS
 
 
-def report_speed(labels: Sequence[str], folder: Path, rounds: int | None) -> dict[str, Any]:
+def report_speed(labels: Sequence[str], folder: Path, rounds: int | None, *, with_jax: bool) -> dict[str, Any]:
     results = {}
-    print(f"{'workload':19} {'speed':>5} {'range':>9} {'whole':>5} {'ms/round':>8}  kernel")
+    print(f"{'workload':19} {'speed':>5} {'range':>9} {'whole':>5} {'ms/round':>8} {'peak':>5} {'JAX':>5}  kernel")
     # Both sides import what they need.
     measure(Workload(LeNet, examples=1_200, rounds=1), folder)
     for label in labels:
-        results[label] = result = measure(ALL_WORKLOADS[label], folder, rounds)
+        results[label] = result = measure(ALL_WORKLOADS[label], folder, rounds, with_jax=with_jax)
+        jax = "" if result["over_jax"] is None else f"{result['over_jax']:.2f}"
         print(
             f"{label:19} {result['speed']:5.2f} {min(result['ratios']):4.2f}-{max(result['ratios']):4.2f} "
             f"{result['whole']:5.2f} {1e3 * statistics.mean(result['fedsim_s'][1:]):8.0f} "
-            f" {result['kernel'].split(' at a time')[0]}",
+            f"{result['share_of_peak']:5.0%} {jax:>5}  {result['kernel'].split(' at a time')[0]}",
             flush=True,
         )
     if speeds := [result["speed"] for label, result in results.items() if label in WORKLOADS]:
@@ -58,6 +59,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=typical.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=", ".join(ALL_WORKLOADS))
     parser.add_argument("--rounds", type=int, help="the number of rounds, and thus of ratios, for every workload")
+    parser.add_argument("--jax", action="store_true", help="also time JAX, for FedAvg with SGD")
     parser.add_argument("--memory", action="store_true", help="report peak memory instead of speed")
     parser.add_argument("--other", type=Path, help="a checkout of another version, to compare peak memory with")
     parser.add_argument("--json", type=Path, help="also write all figures to this file")
@@ -73,7 +75,7 @@ def main() -> None:
         if options.memory:
             results = report_memory(labels, Path(name), options.other)
         else:
-            results = report_speed(labels, Path(name), options.rounds)
+            results = report_speed(labels, Path(name), options.rounds, with_jax=options.jax)
     if options.json:
         options.json.write_text(json.dumps(results, indent=1))
 

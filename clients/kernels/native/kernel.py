@@ -164,6 +164,7 @@ class _Client:
         self._sizes = lane.batches.batch_sizes.get_client_batch_sizes(row)
         self._stride = lane.batches.positions.shape[2]
         adjustments, runner = lane.adjustments, kernel.runner
+        self._derive_key = partial(derive_step_seed, runner.seed, lane.batches.round, self._id)
         self._is_sgd = kernel.settings.is_heavy_ball and adjustments.mask is None and adjustments.adaptive_lr is None
         self._augment = (
             TrainingImageAugmenter(runner.work.augment, runner.seed, lane.batches.round)
@@ -232,9 +233,6 @@ class _Client:
         if self._kernel.plan.has_cross_entropy and self._network.has_labels(examples):
             return None
         return self._kernel.runner.loss.compute_batch_mean
-
-    def _derive_key(self, number: int) -> int:
-        return derive_step_seed(self._kernel.runner.seed, self._lane.batches.round, self._id, number)
 
     @cached_property
     def _model(self) -> NativeModel:

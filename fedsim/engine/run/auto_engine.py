@@ -32,6 +32,8 @@ CLIENT_APP_OVERHEAD_S = 0.05
 """The minimum seconds that a Flower ClientApp takes per client and round, because it loads its own data."""
 CORE_FLOPS = 5e9
 """The approximate floating-point operations per second of one core, for matrix products of typical sizes."""
+NATIVE_FLOPS = 4e10
+"""The same for the native kernel."""
 PRETRAINED_START_S, PRETRAINED_FLOPS = 15.0, 5e10
 """The start-up time and speed for a pretrained model, whose hosts import transformers and whose matrices are large."""
 
@@ -82,6 +84,8 @@ def estimate_training_seconds(experiment: Experiment) -> float:
     examples = experiment.trainer.predict_examples_per_client(np.arange(data.num_clients)).astype(float)
     steps = np.maximum(1.0, examples / max(1, scenario.client.examples_per_step))
     speed = PRETRAINED_FLOPS if isinstance(scenario.model, HuggingFace) else CORE_FLOPS
+    if experiment.trainer.kernel_choice.native is not None:
+        speed = NATIVE_FLOPS
     seconds_per_client = (
         steps * UNBATCHED_STEP_OVERHEAD_S.get(experiment.trainer.kernel_choice.kernel, BATCHED_STEP_OVERHEAD_S)
         + examples * experiment.trainer.training_flops_per_example / speed
