@@ -61,6 +61,7 @@ from fedsim.metrics.registry import (
     get_metric_or_placeholder,
     higher_is_better,
 )
+from fedsim.metrics.validity import NOT_MEASURED
 from fedsim.store.database import RunRow
 from fedsim.system.terminal import escape_control_characters
 from fedsim.system.versions import read_package_versions
@@ -374,7 +375,12 @@ class Comparison:
 
     def compute_log_rank_p_value(self, label: str) -> float:
         """Return the p-value of the log-rank test that a strategy and the baseline reach the target equally soon."""
+        if not (self._is_target_measured(label) and self._is_target_measured(self.baseline)):
+            return nan
         return log_rank_p_value(self.rounds_to_target[label], self.rounds_to_target[self.baseline])
+
+    def _is_target_measured(self, label: str) -> bool:
+        return self.target is not None and self._results.is_measured(self.target.metric, label)
 
     @cached_property
     def table(self) -> pd.DataFrame:
@@ -396,7 +402,7 @@ class Comparison:
                     row[f"{measure.name}_p_holm"] = summary.p_holm
             if self.target is not None:
                 median = compute_median_rounds_to_target(self.rounds_to_target[label])
-                row["rounds_to_target"] = median.round
+                row["rounds_to_target"] = median.round if self._is_target_measured(label) else nan
                 row["rounds_to_target_censored"] = median.censored
                 row["reached"] = sum(not run.censored for run in self.rounds_to_target[label])
                 if label != self.baseline:
@@ -424,7 +430,9 @@ class Comparison:
     @cached_property
     def panels(self) -> list[MetricSubplot | ForestPlot]:
         """The subplots of the comparison's figure: accuracy, loss, paired differences, variance and client scores."""
-        titles = {m.name: m for m in self.measures}
+        titles = {
+            m.name: m for m in self.measures if any(self._results.is_measured(m.metric, label) for label in self.labels)
+        }
         accuracies = [name for name in titles if higher_is_better(name)]
         if any(name.startswith("personal_") for name in accuracies):  # The per-client plots show the others.
             accuracies = [name for name in accuracies if name.startswith("test_") or name.endswith("_mean")]
@@ -622,6 +630,8 @@ def _build_rounds_to_target_table(comparison: Comparison) -> TextTable:
             str(compute_median_rounds_to_target(reached)),
             f"{count}/{len(reached)}",
         ]
+        if not comparison._is_target_measured(label):
+            cells[1:] = [NOT_MEASURED, "–"]
         if label == comparison.baseline:
             cells += ["baseline", ""]
         else:

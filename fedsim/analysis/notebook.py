@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from matplotlib import rc_context
@@ -13,8 +14,9 @@ from matplotlib.figure import Figure
 from fedsim.analysis.confidence_bands import compute_confidence_band
 from fedsim.analysis.figures import ForestPlot, MetricSubplot, draw_panel_grid
 from fedsim.analysis.tables import TextTable, make_html_scrollable
-from fedsim.metrics.declarations import select_metrics
+from fedsim.metrics.declarations import read_declaration, select_metrics
 from fedsim.metrics.registry import MAIN_METRICS, format_unit, get_display_name, get_metric_bounds
+from fedsim.metrics.validity import NOT_MEASURED, is_measured
 from fedsim.system.plot_style import STYLE
 from fedsim.system.terminal import escape_control_characters
 
@@ -48,10 +50,11 @@ def plot(title: str, panels: Sequence[MetricSubplot | ForestPlot]) -> Figure:
 def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
     """Return a matplotlib figure of one run's test metrics and training loss over the rounds."""
     reported = set(rounds["metric"])
-    named = select_metrics(summary.get("final", {}), "table")
+    define = partial(read_declaration, summaries=[summary])
+    named = select_metrics(summary.get("final", {}), "table", define)
     panels: list[MetricSubplot | ForestPlot] = []
     for metric in dict.fromkeys([*MAIN_METRICS, *named, "train_loss"]):
-        if metric not in reported:
+        if metric not in reported or not is_measured(metric, summary):
             continue
         rows = rounds[rounds["metric"] == metric].sort_values("round")
         curve = compute_confidence_band([(rows["round"].to_numpy(), rows["value"].to_numpy())]).clip_to_range(
@@ -59,7 +62,7 @@ def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
         )
         if len(curve.rounds):
             curves = {str(summary.get("strategy", "")): curve}
-            panels.append(MetricSubplot(get_display_name(metric), curves, metric))
+            panels.append(MetricSubplot(get_display_name(metric, define(metric)), curves, metric))
     return plot(str(summary.get("name", "")), panels)
 
 
@@ -70,7 +73,8 @@ def render_run_html(run: str, folder: str, summary: Mapping[str, Any]) -> str:
     rows = [(name, str(value)) for name, value in facts.items() if value is not None]
     for name, value in summary.get("final", {}).items():
         if name != "round":
-            rows.append((get_display_name(name), f"{float(value):.5g} {format_unit(name)}".rstrip()))
+            text = f"{float(value):.5g} {format_unit(name)}".rstrip() if is_measured(name, summary) else NOT_MEASURED
+            rows.append((get_display_name(name, read_declaration(name, [summary])), text))
     return make_html_scrollable(
         escape_control_characters(TextTable(str(summary.get("name", "")), ("", ""), tuple(rows)).as_html())
     )

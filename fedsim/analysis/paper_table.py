@@ -21,6 +21,7 @@ from fedsim.analysis.paired_statistics import (
 )
 from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.metrics.registry import format_unit, get_display_name
+from fedsim.metrics.validity import NOT_MEASURED
 from fedsim.privacy.description import describe_units_of_epsilon
 
 if TYPE_CHECKING:
@@ -221,13 +222,15 @@ def _build_strategy_rows(comparison: Comparison, syntax: TableMarkupSyntax) -> l
         ]
         if comparison.target is not None:
             median, note = _format_rounds_to_target(comparison, label)
-            row.append(syntax.number_format.format(median) + note)
+            row.append(syntax.number_format.format(median) + note if median else note)
         rows.append(_order_cells(comparison, row))
     return rows
 
 
 def _format_rounds_to_target(comparison: Comparison, label: str) -> tuple[str, str]:
     """Return the median rounds to the target, and a note if only some of the seeds reached it."""
+    if not comparison._is_target_measured(label):
+        return "", NOT_MEASURED
     runs = comparison.rounds_to_target[label]
     reached = sum(not run.censored for run in runs)
     note = f" ({reached}/{len(runs)} reached)" if 0 < reached < len(runs) else ""

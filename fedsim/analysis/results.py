@@ -32,6 +32,7 @@ from fedsim.analysis.training_budgets import (
 from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.metric import Reduction
 from fedsim.metrics.registry import get_metric_bounds
+from fedsim.metrics.validity import is_global_model_untrained
 from fedsim.store.queries import Series
 
 
@@ -104,7 +105,19 @@ class Results:
         known = [name for name in requested if self.runs.has_metric(name)]
         names = select_metrics(self.runs.metrics, "table", self.runs.define, known)
         self.runs.read_curves([*names, *map(get_global_model_metric, names), *BUDGET_METRICS])  # Read each file once.
-        return [name for name in names if any(self.read_curve(run, name) for run in self.runs.runs)]
+        # If no personal scores take their place, the scores of an untrained model keep their empty columns.
+        kept = {
+            name
+            for run in self.runs.runs
+            if is_global_model_untrained(run.row.summary) and not run.client_evaluation
+            for name in run.get_summary_section("final")
+        }
+        return [name for name in names if name in kept or any(self.read_curve(run, name) for run in self.runs.runs)]
+
+    def is_measured(self, metric: str, label: str) -> bool:
+        """Return False if a group has runs, but the metric is meaningful for none of them."""
+        runs = self.drawn[label].values()
+        return not runs or any(run.choose_metric(metric, any_data=self.any_data) for run in runs)
 
     def get_title(self, metric: str) -> str:
         """Return a metric's name, with a note if it was measured on training examples."""
@@ -187,7 +200,7 @@ class Results:
             for run in runs:
                 if store is not None and (evaluation := read_client_scores(store, run.row.run)):
                     scores[run] = evaluation[1]
-                    if run.client_evaluation.get("global_model") == "incomplete":
+                    if is_global_model_untrained(run.row.summary):
                         values = {kind: value for kind, value in scores[run].values.items() if kind != "client"}
                         scores[run] = replace(scores[run], values=values)
         return build_client_score_plots(

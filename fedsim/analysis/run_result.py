@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from math import nan
 from pathlib import Path
 from typing import Any
 
 from fedsim.metrics.registry import MAIN_METRICS
+from fedsim.metrics.validity import is_measured
 
 SUCCESS_STATUSES = ("completed", "stopped")
 """The statuses of a successful run."""
@@ -46,6 +48,11 @@ class RunResult:
         return final
 
     @property
+    def measured(self) -> dict[str, float]:
+        """`final` as tables show it: a score of an untrained global model is NaN."""
+        return {name: float(value) if is_measured(name, self.summary) else nan for name, value in self.final.items()}
+
+    @property
     def main_metrics(self) -> dict[str, float]:
         """The run's most important final metrics, such as test accuracy and loss, for a one-line summary."""
         # Fine-tuning (`evaluate.personal_epochs`) leaves the global model unchanged, so its result is shown too.
@@ -55,7 +62,9 @@ class RunResult:
             if self.main_personalization_metric is None
             else (self.main_personalization_metric,)
         )
-        return {name: float(self.final[name]) for name in names if name in self.final}
+        return {
+            name: float(self.final[name]) for name in names if name in self.final and is_measured(name, self.summary)
+        }
 
     @property
     def main_personalization_metric(self) -> str | None:

@@ -28,7 +28,8 @@ from fedsim.core.config.serialization import serialize_config_value
 from fedsim.metrics.client_scores import SHARED_TEST_SET
 from fedsim.metrics.declarations import read_declaration
 from fedsim.metrics.metric import Metric
-from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_definition, get_metric_or_placeholder
+from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_definition
+from fedsim.metrics.validity import is_global_model_untrained, is_measured
 from fedsim.plugins.typo_suggestions import did_you_mean
 from fedsim.scenario import Scenario
 from fedsim.scenario.config_types import list_config_classes
@@ -113,15 +114,16 @@ class RecordedRun:
         models stand in for it on the shared test set. A view that marks stand-ins passes `any_data`, to get those on
         the clients' own test data too.
         """
-        if self.get_summary_section("privacy").get("withheld") and "privacy" in get_metric_or_placeholder(metric).when:
-            return None  # The epsilons of earlier rounds do not hold for the run.
-        if self.client_evaluation.get("global_model") != "incomplete":
+        is_valid = is_measured(metric, self.row.summary)
+        if is_valid and not is_global_model_untrained(self.row.summary):
             final, shared = self.get_summary_section("final"), get_global_model_metric(metric)
             return shared if metric not in final and shared in final else metric
         data = self.client_evaluation.get("on")
-        if read_declaration(metric, [self.row.summary]).model != "global":
+        if is_valid:
             is_stand_in = data == SHARED_TEST_SET and metric.startswith("personal_")
             return None if is_stand_in and not any_data else metric
+        if not self.client_evaluation:
+            return None
         if metric.startswith("test_") and (data == SHARED_TEST_SET or (any_data and "training" not in str(data))):
             return f"personal_{metric.removeprefix('test_')}_mean"
         if metric.startswith("client_") and any_data:

@@ -17,6 +17,7 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.tables import format_settings
 from fedsim.core import ScenarioError
 from fedsim.metrics.csv_escaping import escape_text_cells
+from fedsim.metrics.validity import NOT_MEASURED, is_measured
 from fedsim.scenario import Scenario, expand_sweep, slugify
 from fedsim.scenario.raw_scenario import Overrides
 from fedsim.study.client_weights import note_equal_client_weights
@@ -26,6 +27,7 @@ from fedsim.study.run_execution import (
     lock_study_folder,
 )
 from fedsim.study.runner import StudyRunner
+from fedsim.study.search.optimized_metric import warn_if_not_measured
 from fedsim.study.search.trials import ProposedRun, SearchTrialScorer, TrialGenerator, generate_trials
 from fedsim.study.strategy_lists import load_scenario_with_strategies
 from fedsim.system.files import atomic_write
@@ -106,7 +108,7 @@ class Sweep:
 
     @property
     def table(self) -> pd.DataFrame:
-        """A DataFrame with one row per run: its swept values, its status and its final metrics."""
+        """A DataFrame with one row per run: its swept values, its status and its final metrics as recorded."""
         import pandas as pd
 
         rows = pd.DataFrame([_build_run_result_row(point) for point in self.points])
@@ -128,7 +130,12 @@ class Sweep:
         return f"Sweep({len(self.points)} runs over {axes}; {self.folder})"
 
     def _repr_html_(self) -> str:
-        return str(self.table.to_html(index=False, float_format="{:.4g}".format))
+        table = self.table.astype(object)
+        for index, point in enumerate(self.points):
+            for name in _collect_final_metrics(point):
+                if point.outcome is not None and not is_measured(name, point.outcome.summary):
+                    table.loc[index, name] = NOT_MEASURED
+        return str(table.to_html(index=False, float_format="{:.4g}".format))
 
     def average_over_seeds(self) -> list[tuple[dict[str, Any], int, dict[str, ConfidenceInterval]]]:
         """Average a sweep's final metrics over the seeds, for each combination of the other swept values.
@@ -136,7 +143,7 @@ class Sweep:
         Returns
         -------
         For each combination: its values, the number of successful runs, and each metric's
-        mean with its confidence interval.
+        mean with its confidence interval. A score of an untrained global model is NaN.
         """
         groups: dict[str, list[SweepRun]] = {}
         for point in self.points:
@@ -145,8 +152,8 @@ class Sweep:
         averages = []
         for points in groups.values():
             others = {key: value for key, value in points[0].values.items() if key != "seed"}
-            finals = [_collect_final_metrics(point) for point in points]
-            names = list(dict.fromkeys(name for final in finals for name in final))
+            finals = [point.outcome.measured for point in points if point.outcome and not point.outcome.exit_code]
+            names = list(dict.fromkeys(name for final in finals for name in final if name != "round"))
             means = {name: compute_t_confidence_interval([final.get(name, nan) for final in finals]) for name in names}
             averages.append((others, sum(bool(final) for final in finals), means))
         return averages
@@ -207,10 +214,11 @@ def sweep(
             atomic_write(folder / CSV_FILE, escape_text_cells(result.table).to_csv(index=False).encode())
         outcomes = ((point.scenario, point.outcome) for point in points if point.outcome is not None)
         note_equal_client_weights(scenario, outcomes, on_progress)
+        ended = [point.outcome for point in points if point.outcome is not None]
+        if scorer is not None and scorer.metric is not None:
+            warn_if_not_measured("sweep.metric", scorer.metric, ended)
         if scenario.figure is not None:
-            write_study_figure(
-                folder, [point.outcome for point in points if point.outcome is not None], scenario.figure
-            )
+            write_study_figure(folder, ended, scenario.figure)
     return result
 
 

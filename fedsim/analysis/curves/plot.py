@@ -36,6 +36,7 @@ from fedsim.analysis.run_set import (
 from fedsim.analysis.run_sources import read_run_folders
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import get_metric_bounds
+from fedsim.metrics.validity import is_global_model_untrained
 from fedsim.scenario.figure import ROUND, Figure
 from fedsim.store.database import RunRow, Store
 from fedsim.system.files import atomic_write
@@ -183,6 +184,11 @@ class MetricCurvesFigure:
         styles = self.runs.choose_styles({label for label, _ in self._repeats})
         by_metric = {metric: self._build_subplots(metric, styles) for metric in self.metrics}
         if not any(by_metric.values()):
+            if any(is_global_model_untrained(run.row.summary) for run in self.runs.runs):
+                raise ScenarioError(
+                    f"{', '.join(self.metrics)}: not measured, because the global model is partly untrained; "
+                    "plot a metric personal_*, which runs with `evaluate.clients` report"
+                )
             raise ScenarioError("the selected runs have no metric values to plot yet; wait for their first evaluation")
         fractions = [
             metric

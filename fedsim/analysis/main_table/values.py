@@ -16,9 +16,10 @@ from fedsim.analysis.results import reduce_curve
 from fedsim.analysis.run_set import RecordedRun, RunSet
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import check_target_in_metric_range, get_display_name, get_metric_or_placeholder
+from fedsim.metrics.validity import NOT_MEASURED
 from fedsim.store.queries import Series
 
-DIVERGED, UNREACHED, ENDED_EARLY, NOT_MEASURED = "diverged", "unreached", "ended earlier", "not measured"
+DIVERGED, UNREACHED, ENDED_EARLY = "diverged", "unreached", "ended earlier"
 _UNITS = {"": 1, "s": 1, "min": 60, "h": 3600, "b": 1, "kb": 1e3, "mb": 1e6, "gb": 1e9, "tb": 1e12}
 _UNITS |= {"kib": 2**10, "mib": 2**20, "gib": 2**30}
 _BUDGET_UNITS = {

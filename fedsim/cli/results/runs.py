@@ -83,13 +83,15 @@ def runs(
 
 def _build_run_table_row(row: RunRow) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return one run's row for the `fedsim runs` table, as two parts: its metadata and its final metrics."""
+    from fedsim.metrics.validity import is_measured
+
     final = row.summary.get("final")
     final = final if isinstance(final, dict) else {}
     progress, started = f"{row.round}/{row.rounds}", _format_timestamp(row.started)
-    metrics = (
-        f"{final[name]:{form}}" if isinstance(final.get(name), float) else ""
-        for name, form in FINAL_METRIC_FORMATS.items()
-    )
+    metrics = []
+    for name, form in FINAL_METRIC_FORMATS.items():
+        text = f"{final[name]:{form}}" if isinstance(final.get(name), float) else ""
+        metrics.append(text if is_measured(name, row.summary) else "–")
     return (row.run, row.name, row.strategy, str(row.seed), row.status, progress, started), tuple(metrics)
 
 

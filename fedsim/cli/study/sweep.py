@@ -129,7 +129,7 @@ def _build_sweep_results_table(result: Sweep) -> TextTable:
             (*others, *trial_column, "runs", *map(get_display_name, names)),
             tuple(rows),
         )
-    finals = [point.outcome.main_metrics if point.outcome is not None else {} for point in result.points]
+    finals = [point.outcome.measured if point.outcome is not None else {} for point in result.points]
     names = [name for name in main if any(name in final for final in finals)]
     rows = [
         (

@@ -465,6 +465,13 @@ class Experiment:
             evaluator.use_training_kernel_speedups(self.trainer.kernel_choice.kernel)
         return evaluator
 
+    @property
+    def is_global_model_untrained(self) -> bool:
+        """Whether the global model keeps the initial values of parameters that are private to the clients."""
+        return (
+            self.task is not None and has_server(self.scenario.strategy) and bool(self.trainer.segments.private_names)
+        )
+
     @cached_property
     def client_evaluation(self) -> ClientEvaluation | None:
         """The object that evaluates models on each client's own data, or None if the scenario does not request this."""

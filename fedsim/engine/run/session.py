@@ -180,6 +180,7 @@ class RunSession:
         for sink in sinks:
             if isinstance(sink, ConsoleSink) and experiment.task is not None:
                 sink.add_note(experiment.task_choice.describe(), style="")
+                sink.is_global_model_untrained = experiment.is_global_model_untrained
         self.recorder = RunEventRecorder([database_sink, *sinks, *self.scenario.metrics.open(folder.path)])
         self.loop: AnyRoundLoop | None = None
         self.results: tuple[dict[str, npt.NDArray[Any]], Parameters] | None = None
@@ -588,6 +589,7 @@ class RunSession:
             "final": loop.latest_results["final"] if loop else {},
             **({"better": better} if better else {}),
             **record_declarations(),
+            **({"global_model": "incomplete"} if experiment.is_global_model_untrained else {}),
             **({"judged": dict(per_client.description)} if (per_client := experiment.client_evaluation) else {}),
             **(loop.privacy.summarize(loop.last_round) if loop else {}),
             "probe": loop.latest_results["probe"] if loop else {},

@@ -13,6 +13,7 @@ from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDon
 from fedsim.metrics.registry import METRICS, get_display_name, get_metric_or_placeholder
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.tenths import collect_tenths, is_tenth
+from fedsim.metrics.validity import NOT_MEASURED, is_global_model_untrained, is_measured
 from fedsim.privacy.description import describe_epsilon_by_probability, describe_guarantee
 from fedsim.system.terminal import escape_control_characters
 
@@ -24,8 +25,8 @@ MAX_PENDING_ROUNDS = 1000
 TERMINAL_WIDTH = 80
 """The assumed terminal width. The line that identifies the run is shortened to fit."""
 PROGRESS_PRIORITY = (
-    "round", "test_accuracy", "eta", "dp_epsilon", "virtual_s", "client_updates", "test_loss", "train_loss",
-    "rate", "cohort_size",
+    "round", "test_accuracy", "personal", "eta", "dp_epsilon", "virtual_s", "client_updates", "test_loss",
+    "train_loss", "rate", "cohort_size",
 )  # fmt: skip
 """The pieces of the progress line, in the order in which they get space on a narrow terminal."""
 MAX_CLIENT_NOTICES = 5
@@ -34,7 +35,7 @@ MAX_CLIENT_NOTICES = 5
 _DETAIL = re.compile(r"(personal|last_seen)_.+_(p[0-9]+|absent\..+)")
 """Matches the detailed metrics of personal models, which appear in reports and the dashboard but not the terminal."""
 
-_DETAIL_IF_PRIVATE = re.compile(r"(client|last_seen)_.+_p[0-9]+|(personal|last_seen)_.+_absent\..+")
+_DETAIL_IF_PRIVATE = re.compile(r"client_.+_(sd|[pq][0-9]+)|last_seen_.+_p[0-9]+|(personal|last_seen)_.+_absent\..+")
 """Replaces `_DETAIL` if private layers leave the global model incomplete, so that the personal deciles are printed."""
 
 
@@ -46,6 +47,8 @@ class ConsoleSink(Sink):
     """
 
     interval_s = 0.1
+    is_global_model_untrained = False
+    """Whether the progress line shows the scores of the personal models instead of the global model's."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -124,8 +127,13 @@ class ConsoleSink(Sink):
             parts["client_updates"] = f"updates {values['client_updates']:,.0f}"
         forms = {"cohort_size": f"<{len(str(clients))}.0f", "test_accuracy": ".4f", "dp_epsilon": ".3g"}
         for name, metric in list(METRICS.items()):
+            if self.is_global_model_untrained and metric.model == "global":
+                continue
             if name in values and name not in parts and is_shown(metric, "progress"):
                 parts[name] = f"{metric.display_name} {values[name]:{forms.get(name, '<8.4g')}}"
+        for name in values if self.is_global_model_untrained else ():
+            if name.startswith("personal_") and name.endswith("_mean"):
+                parts["personal"] = f"{get_display_name(name)} {values[name]:.4g}"
         if len(self._round_times) == 2:
             (first, began), (reached, now) = self._round_times
             if now > began and first < reached:
@@ -202,10 +210,13 @@ def format_run_result(
     took = f" in {format_duration(end.wall_time - start.wall_time)}" if start else ""
     lines = [f"{end.status} after {end.summary.get('rounds', '?')} rounds{took}"]
     final = _select_numeric_metrics(end.summary.get("final", {}))
-    incomplete = (end.summary.get("judged") or {}).get("global_model") == "incomplete"
-    detail = _DETAIL_IF_PRIVATE if incomplete else _DETAIL
+    detail = _DETAIL_IF_PRIVATE if is_global_model_untrained(end.summary) else _DETAIL
     shown = {name: value for name, value in final.items() if not detail.fullmatch(name) and not is_tenth(name)}
-    table = {get_display_name(name): f"{value:.6g}" for name, value in shown.items() if not _is_hidden(name)}
+    table = {
+        get_display_name(name): f"{value:.6g}" if is_measured(name, end.summary) else NOT_MEASURED
+        for name, value in shown.items()
+        if not _is_hidden(name)
+    }
     if privacy := end.summary.get("privacy"):
         table |= describe_guarantee(privacy)
         if "dp_epsilon_by_tenth.1" not in final:
@@ -213,7 +224,7 @@ def format_run_result(
     totals = _select_numeric_metrics(latest)
     for name in reversed(select_metrics(totals.keys() - final.keys(), "terminal")):
         if not is_tenth(name):
-            table[get_display_name(name)] = f"{totals[name]:,.8g}"
+            table[get_display_name(name)] = f"{totals[name]:,.8g}" if is_measured(name, end.summary) else NOT_MEASURED
     if staleness := end.summary.get("staleness"):
         median, high, maximum = (staleness["percentiles"][percentile] for percentile in (50, 95, 100))
         table["staleness"] = f"mean {staleness['mean']:.3g}, median {median}, 95th percentile {high}, maximum {maximum}"

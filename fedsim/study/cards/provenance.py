@@ -25,7 +25,7 @@ from fedsim.study.run_execution import PlannedRun, SequentialScenarioRunner
 from fedsim.study.stored_runs import UNHASHED_SECTIONS
 
 _SUMMARY_KEYS = (
-    *("run", "name", "strategy", "seed", "status", "rounds", "clients", "judged", "gave_up"),
+    *("run", "name", "strategy", "seed", "status", "rounds", "clients", "judged", "global_model", "gave_up"),
     *("scenario_hash", "schedule_hash", "params_sha256", "machine", "versions"),
 )
 _TIMES = ("round_s", "evaluate_s", "probe_s")

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from dataclasses import replace
 
+from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
+from fedsim.metrics.validity import is_measured
 from fedsim.scenario import EarlyStoppingConfig, Scenario
+
+log = logging.getLogger(__name__)
 
 
 def remove_early_stopping_target(stop: EarlyStoppingConfig | None) -> EarlyStoppingConfig | None:
@@ -22,6 +27,18 @@ def remove_early_stopping_target(stop: EarlyStoppingConfig | None) -> EarlyStopp
     needs_metric = stop.patience is not None or stop.worse_than is not None
     rest = replace(stop, target=None, metric=stop.metric if needs_metric else None)
     return None if rest == EarlyStoppingConfig() else rest
+
+
+def warn_if_not_measured(option: str, metric: str, runs: Iterable[RunResult]) -> None:
+    """Warn if runs are ranked by a meaningless value."""
+    if all(is_measured(metric, run.summary) for run in runs):
+        return
+    log.warning(
+        "%s: runs are ranked by %s, which tables show as not measured. If parameters are private to the clients, "
+        "set `evaluate.clients` and rank by a metric personal_*",
+        option,
+        metric,
+    )
 
 
 def check_metric_is_reported(option: str, metric: str, scenarios: Iterable[Scenario]) -> None:

@@ -109,7 +109,8 @@ class SearchTrialScorer:
         if any(run.exit_code for run in runs):
             return SearchTrialScore(None, {})
         if self.metric is None:
-            self.metric = runs[0].main_personalization_metric or next(iter(runs[0].main_metrics), MAIN_METRICS[0])
+            reported = (name for name in MAIN_METRICS if name in runs[0].final)
+            self.metric = runs[0].main_personalization_metric or next(reported, MAIN_METRICS[0])
         curves = [self._read_learning_curve(run) for run in runs]
         curve = {
             round: fmean(run_curve[round] for run_curve in curves)

@@ -30,7 +30,7 @@ from fedsim.scenario.error_messages import did_you_mean, format_value
 from fedsim.scenario.loading import MAX_RUNS
 from fedsim.study.run_execution import JobsByIndex, PlannedRun
 from fedsim.study.runner import StudyRunner
-from fedsim.study.search.optimized_metric import remove_early_stopping_target
+from fedsim.study.search.optimized_metric import remove_early_stopping_target, warn_if_not_measured
 
 TUNING_FOLDER = "tuning"
 """The subfolder of a comparison that holds the tuning runs and their database."""
@@ -331,6 +331,7 @@ def run_grid_search(
     outcomes = replace(runner, folder=runner.folder / TUNING_FOLDER).run(runs, start, record)
     _raise_if_runs_failed(plan, outcomes)
     metric = grid.request.metric or _choose_default_tuning_metric(outcomes)
+    warn_if_not_measured("--tune-metric", metric, outcomes)
     final_values = [_read_final_metric_values(outcome, metric, last) for outcome in outcomes]
     values = [float(np.mean(run_values)) if run_values else nan for run_values in final_values]
     averaged = min((len(run_values) for run_values in final_values if run_values), default=last)

@@ -1,0 +1,35 @@
+"""Decide which of a run's recorded values mean something. Tables and figures show the others as not measured.
+
+Summaries that were sent to a service can have any form.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from fedsim.metrics.declarations import read_declaration
+from fedsim.metrics.registry import get_metric_or_placeholder
+
+NOT_MEASURED = "not measured"
+
+
+def is_global_model_untrained(summary: Any) -> bool:
+    """Return whether the global model keeps the initial values of parameters that are private to the clients."""
+    if not isinstance(summary, Mapping):
+        return False
+    # Releases up to 0.4 say so only in the description of per-client evaluation.
+    sections = (summary, summary.get("judged"))
+    return any(isinstance(section, Mapping) and section.get("global_model") == "incomplete" for section in sections)
+
+
+def is_measured(metric: str, summary: Any) -> bool:
+    """Return False for a score of an untrained global model, and for an epsilon that the run withheld.
+
+    >>> [is_measured(name, {"global_model": "incomplete"}) for name in ("test_f1", "train_loss")]
+    [False, True]
+    """
+    privacy = summary.get("privacy") if isinstance(summary, Mapping) else None
+    if isinstance(privacy, Mapping) and privacy.get("withheld") and "privacy" in get_metric_or_placeholder(metric).when:
+        return False
+    return not is_global_model_untrained(summary) or read_declaration(metric, [summary]).model != "global"

@@ -1,0 +1,80 @@
+"""No table or figure shows a score of a global model that is partly untrained, and the records keep it."""
+
+import json
+import re
+import shlex
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+import fedsim
+from fedsim.analysis.comparison import build_comparison_tables
+from fedsim.cli import main
+from fedsim.core import ScenarioError
+
+SCENARIO = {
+    "name": "s",
+    "rounds": 2,
+    "data": {"dataset": "digits", "clients": 3, "test_per_client": 0.2},
+    "model": {"name": "mlp", "hidden": [4]},
+    "client": {"local_steps": 1},
+    "personal": {"method": "fedper"},
+    "engine": {"kind": "serial"},
+}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch, quick_studies):
+    monkeypatch.chdir(tmp_path)
+    Path("s.yaml").write_text(json.dumps(SCENARIO))
+
+
+@pytest.mark.parametrize("clients", ["all", None])
+def test_one_run(clients, capsys):
+    run = fedsim.run("s.yaml", verbose=True, evaluate__clients=clients)
+    progress, _, results = "".join(capsys.readouterr()).partition("completed after")
+    assert ("test accuracy" in progress, "personal accuracy" in progress) == (False, bool(clients))
+    assert {*re.findall(r"(?m)^  (?:test |accuracy of).*  (.+)", results)} == {"not measured"}
+    assert "test loss</td><td>not measured" in run._repr_html_()
+    titles = [axes.get_title("left") or axes.get_title() for axes in run.plot().axes if axes.lines]
+    assert {title.split()[0].lower() for title in titles} == ({"personal", "train"} if clients else {"train"})
+    assert main(["runs"]) == 0
+    assert capsys.readouterr().out.split()[-2:] == ["–", "–"]
+    assert fedsim.table(run.folder, metric="test_loss")["test_loss", "note"].tolist() == ["not measured"]
+    with pytest.raises(ScenarioError, match="test_loss: not measured"):
+        fedsim.figure(run.folder, y="test_loss")
+    assert pd.read_csv(run.folder / "rounds.csv").test_loss.iloc[-1] == pytest.approx(run.final["test_loss"])
+
+
+@pytest.mark.parametrize("seeds", [[1], [1, 2]])
+def test_a_sweep(seeds, capsys):
+    Path("s.yaml").write_text(json.dumps(SCENARIO | {"sweep": {"personal.method": ["fedper", "ditto"], "seed": seeds}}))
+    assert main(shlex.split("sweep s.yaml --parallel 1 --out study")) == 0
+    printed = capsys.readouterr().out
+    assert [row.count("–") for row in re.findall(r"(?m)^ +(?:fedper|ditto) .*", printed)] == [2, 0]
+    assert not re.search("fedper.*test accuracy", printed)
+    result = fedsim.sweep("s.yaml", parallel=1, out="study")
+    assert result._repr_html_().count("not measured") == 2 * len(seeds)
+    assert pd.read_csv("study/sweep.csv").test_accuracy.notna().all()
+
+
+def test_a_target_is_not_counted_as_missed():
+    entries = [{"name": "shared", "personal": None}, "fedavg"]
+    result = fedsim.compare("s.yaml", entries, seeds=2, parallel=1, target="test_loss=9", out="study")
+    assert result.table.test_loss.isna().tolist() == result.table.rounds_to_target.isna().tolist() == [False, True]
+    assert build_comparison_tables(result)[-1].rows[1][1:] == ("not measured", "–", "–", "–")
+    assert r"& not measured \\" in Path("study/table.tex").read_text()
+
+
+def test_a_comparison_keeps_its_columns_and_tuning_warns(caplog):
+    result = fedsim.compare("s.yaml", ["fedavg"], seeds=1, parallel=1, tune={"client.lr": [0.1, 0.2]}, tune_seeds=1)
+    assert result.table.test_accuracy.isna().all()
+    assert [panel.metric for panel in result.panels] == ["update_variance"]
+    assert "--tune-metric" in caplog.text
+
+
+def test_a_search_warns(caplog):
+    search = {"search": "random", "trials": 1, "client.lr": [0.1, 0.2]}
+    assert fedsim.sweep("s.yaml", sweep=search, validation=0.2, parallel=1).best
+    assert "sweep.metric" in caplog.text
