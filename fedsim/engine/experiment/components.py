@@ -428,7 +428,9 @@ class Experiment:
             # The main process builds its trainer on the CPU, which must choose as the hosts do.
             refuse_if_required(work, f"it runs on a CPU, and engine.device is {self.device}")
             return replace(work, kernel="torch")
-        layers = tuple(hook.feature_layer for hook in self.client_hooks if hasattr(hook, "feature_layer"))
+        layers = tuple(
+            hook.feature_layer for hook in list_client_hooks(self.scenario) if hasattr(hook, "feature_layer")
+        )
         return replace(work, feature_layers=layers)
 
     @cached_property
