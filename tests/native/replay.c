@@ -35,7 +35,7 @@ int main(void) {
                 ends[k] = blocks[read_number()];
                 ends[k] += read_number();
             }
-            memcpy(ends[0], &ends[1], sizeof(char *));
+            memcpy(ends[0], (void *)&ends[1], sizeof(char *));
         }
         function(blocks[0]);
         for (size_t i = 0; i < count; i++) {

@@ -137,11 +137,11 @@ def test_a_value_that_is_not_finite_reaches_the_update_as_in_pytorch(bad, activa
     assert ours.isfinite().all() == theirs.isfinite().all()
 
 
-@pytest.mark.parametrize("shape", [(1, 5), (3, 100), (0, 40)])
+@pytest.mark.parametrize("shape", [(1, 5), (6, 100), (0, 40)])
 def test_the_sums_of_updates_are_taken_in_float64(shape):
     rng = np.random.default_rng(0)
     rows, weights, total = 1e30 * rng.random(shape, np.float32), rng.random(shape[0]), rng.random(shape[1])
-    expected = total + sum(weight * row.astype(np.float64) for weight, row in zip(weights, rows, strict=True))
+    expected = sum(weights[:, None] * rows.astype(np.float64), total.copy())
     assert sums.add_rows(total, weights, rows).tobytes() == expected.tobytes()
     np.testing.assert_allclose(sums.compute_squared_norms(rows), (rows.astype(np.float64) ** 2).sum(1), rtol=1e-14)
 

@@ -63,8 +63,8 @@ class BuiltInModel(NativeModel):
         try:
             with torch.enable_grad():
                 loss, extra = objective(self)
-            direct: Tensor | None
-            direct, *errors = torch.autograd.grad(loss, [self._params, *self._leaves], allow_unused=True)
+            found: list[Tensor | None] = [*torch.autograd.grad(loss, [self._params, *self._leaves], allow_unused=True)]
+            direct, *errors = found
         finally:
             self._params = params
             self._leaves = None

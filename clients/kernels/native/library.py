@@ -30,7 +30,7 @@ def _open() -> ctypes.CDLL | str:
     library.fedsim_scratch_size.restype = ctypes.c_int64
     library.fedsim_sum_squares.restype = ctypes.c_double
     library.fedsim_sum_squares.argtypes = [ctypes.c_void_p, ctypes.c_int64]
-    library.fedsim_add_rows.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64] * 2
+    library.fedsim_add_rows.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64] * 3
     return library
 
 

@@ -54,7 +54,7 @@ class HookedNetworks:
 
 
 class NativeModel(ClippingModel):
-    """A `StepModel` on flat parameters and statistics. The kernel sets each step's `rate` and `derive_key`, its seed."""
+    """A `StepModel` on flat parameters and statistics. The kernel sets each step's `rate` and `derive_key`."""
 
     def __init__(self, networks: HookedNetworks, lane: LaneInputs, params: Tensor, statistics: Floats) -> None:
         self.unused: Collection[int] = ()

@@ -201,7 +201,7 @@ class Network:
             with torch.enable_grad():
                 # A custom loss may modify its input.
                 value = loss(output.clone(), parts[0]._replace(size=len(output)).read_targets())
-            errors = torch.autograd.grad(value, output)[0].split(parts[0].size)
+            errors = torch.split(torch.autograd.grad(value, output)[0], parts[0].size)
             total = value.item()
         for index, part in enumerate(parts):
             if loss is None:

@@ -13,15 +13,21 @@ from fedsim.core.aggregation_requests import Vector, add_weighted_rows
 
 
 def add_rows(total: Vector | None, weights: Vector, rows: npt.NDArray[Any]) -> Vector:
-    """Do what `add_weighted_rows` does."""
+    """Do what `add_weighted_rows` does, adding each row to the total in turn."""
     if rows.dtype != np.float32:
         return add_weighted_rows(total, weights, rows)
     count, size = rows.shape
     rows = as_floats(rows)
     weights = np.array(weights, np.float64)
     total = np.zeros(size) if total is None else total
+    addresses = rows.ctypes.data + np.arange(count, dtype=np.uintp) * (4 * size)
     load_library().fedsim_add_rows(
-        get_address(total, size, np.float64), get_address(weights, count, np.float64), rows.ctypes.data, count, size
+        get_address(total, size, np.float64),
+        get_address(weights, count, np.float64),
+        addresses.ctypes.data,
+        count,
+        0,
+        size,
     )
     return total
 

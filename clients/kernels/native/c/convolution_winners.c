@@ -39,6 +39,7 @@ __attribute__((noinline)) static void add_patches(const Plan *p, const float *te
             SHAPE(2, 1) SHAPE(2, 2) SHAPE(2, 3) SHAPE(2, 4) SHAPE(2, 5) SHAPE(2, 6)
             SHAPE(3, 1) SHAPE(3, 2) SHAPE(3, 3) SHAPE(3, 4)
             SHAPE(4, 1) SHAPE(4, 2) SHAPE(4, 3) SHAPE(5, 1) SHAPE(5, 2)
+            default: __builtin_trap();
         }
             // clang-format on
         }

@@ -19,7 +19,7 @@ static const struct {
 };
 
 /* The floats of scratch memory that the calls of a network need. */
-EXPORT Index fedsim_scratch_size(const Call *call) {
+Index fedsim_scratch_size(const Call *call) {
     Index size = call->input.channels;
     FOR (l, call->num_layers) {
         const Layer *layer = call->layers + l;
@@ -31,7 +31,7 @@ EXPORT Index fedsim_scratch_size(const Call *call) {
     return size;
 }
 
-EXPORT void fedsim_forward(Call *call) {
+void fedsim_forward(Call *call) {
     load_examples(call);
     FOR (l, call->num_layers) PASSES[call->layers[l].kind].forward(call, call->layers + l);
 }
@@ -42,7 +42,7 @@ static void add_to_total(const Tensor t, Index batch) {
 }
 
 /* Start from the gradient of the last layer's output. */
-EXPORT void fedsim_backward(Call *call) {
+void fedsim_backward(Call *call) {
     Index first = 0;
     while (first < call->num_layers && !trains(call->layers[first].weight) && !trains(call->layers[first].bias))
         first++;
@@ -57,20 +57,20 @@ EXPORT void fedsim_backward(Call *call) {
 }
 
 /* Both passes, with the cross-entropy between them. */
-EXPORT void fedsim_differentiate(Call *call) {
+void fedsim_differentiate(Call *call) {
     fedsim_forward(call);
     call->loss = cross_entropy(call, &call->layers[call->num_layers - 1].y);
     fedsim_backward(call);
 }
 
 /* Take an SGD step with the call's gradient. */
-EXPORT void fedsim_descend(Call *call) {
+void fedsim_descend(Call *call) {
     call->mode = DESCEND;
     FOR (k, call->num_parameters) deliver(call, call->parameters + k, 0, call->gradient + call->parameters[k].offset);
 }
 
 /* Take SGD steps on the cross-entropy, and add each batch's mean loss to the call's. */
-EXPORT void fedsim_train(Call *call) {
+void fedsim_train(Call *call) {
     Call step = *call;
     step.mode = DESCEND;
     FOR (k, call->steps) {
@@ -85,9 +85,9 @@ EXPORT void fedsim_train(Call *call) {
 
 /* Whether this processor has the instructions of this build. The function itself uses none of them. */
 #ifdef __AVX2__
-__attribute__((target("no-avx"))) EXPORT int fedsim_is_supported(void) {
+__attribute__((target("no-avx"))) int fedsim_is_supported(void) {
     return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma");
 }
 #else
-EXPORT int fedsim_is_supported(void) { return 1; }
+int fedsim_is_supported(void) { return 1; }
 #endif

@@ -122,6 +122,17 @@ typedef struct {
     const double *rates;
 } Call;
 
+/* The entry points, in network.c and sums.c. */
+typedef void Entry(Call *call);
+EXPORT Entry fedsim_forward, fedsim_backward, fedsim_differentiate, fedsim_descend, fedsim_train;
+EXPORT Index fedsim_scratch_size(const Call *call);
+EXPORT int fedsim_is_supported(void);
+EXPORT double fedsim_sum_squares(const float *x, Index count);
+EXPORT void fedsim_add_rows(double *sum, const double *w, const float *const *rows, Index count, Index first,
+                            Index end);
+EXPORT void fedsim_weighted_sums(double *sums, const double *weights, const float *const *rows, Index num_sums,
+                                 Index num_rows, Index size);
+
 INLINE Index count_pixels(const Tensor *t) { return t->height * t->width; }
 INLINE Index count_floats(const Tensor *t) { return count_pixels(t) * t->pixel; }
 INLINE float *values_of(const Tensor *t, Index n) { return t->values + n * t->example; }
@@ -146,7 +157,6 @@ Index dense_scratch_size(const Layer *layer);
 Index convolution_scratch_size(const Layer *layer);
 Index norm_scratch_size(const Layer *layer);
 
-EXPORT double fedsim_sum_squares(const float *x, Index count);
 void load_examples(const Call *call);
 void undo_relu(const Layer *layer, Index n);
 double cross_entropy(const Call *call, const Tensor *logits);
