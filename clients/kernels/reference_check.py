@@ -40,6 +40,8 @@ _DECAY_PER_STEP = 0.002
 """The fraction by which weight decay shrinks the weights in each step."""
 _TOLERANCE = 1e-2
 """The relative error that is allowed in each tensor's update. Rounding can flip a ReLU, so this is not tight."""
+_NUDGE = 1e-4
+"""A relative change of the input that outweighs the rounding of Winograd's algorithm in all layers together."""
 _ROUNDING = 1e-5
 """The absolute error that is allowed, as a fraction of the norms of the tensor and of the whole update."""
 
@@ -117,6 +119,12 @@ class KernelCorrectnessCheck:
                     raise
                 return f"the {choice.kernel} kernel fails on this model: {summarize_error(error)}"
             name = next(filter(None, map(self._find_first_differing_parameter, actual, expected)), None)
+            if name is not None and choice.native is not None:
+                # In a deep network, any rounding flips many ReLUs. Measure what that does to PyTorch's own update.
+                random_generators.seed_global_generators(self.seed)
+                nudged = replace(self, x=self.x * (1 + _NUDGE * torch.randn_like(self.x)))
+                spread = nudged._compute_reference_update(work, 0, len(self.x)) - expected[0]
+                name = self._find_first_differing_parameter(actual[0], expected[0], spread)
         return None if name is None else f"the {choice.kernel} kernel and torch.optim update {name} differently"
 
     def _choose_trial_learning_rate(self) -> float | None:
@@ -177,15 +185,17 @@ class KernelCorrectnessCheck:
             result = self.build_kernel(choice, data, work).train(params.numpy(), np.arange(len(counts)), _ROUND)
             return torch.from_numpy(np.asarray(result.deltas))
 
-    def _find_first_differing_parameter(self, actual: Tensor, expected: Tensor) -> str | None:
+    def _find_first_differing_parameter(
+        self, actual: Tensor, expected: Tensor, spread: Tensor | None = None
+    ) -> str | None:
         """Return the name of the first parameter in which two flat updates differ by more than rounding, or None."""
         named = [(name, weight) for name, weight in self.module.named_parameters() if weight.requires_grad]
         sizes, update_norm = [weight.numel() for _, weight in named], _compute_total_tensor_norm([expected])
-        parts = zip(named, torch.split(actual, sizes), torch.split(expected, sizes), strict=True)
-        for (name, weight), got, wanted in parts:
-            allowed = _TOLERANCE * _compute_total_tensor_norm([wanted]) + _ROUNDING * (
-                _compute_total_tensor_norm([weight]) + update_norm
-            )
+        spread = torch.zeros(()).expand_as(expected) if spread is None else spread
+        parts = zip(named, *(torch.split(vector, sizes) for vector in (actual, expected, spread)), strict=True)
+        for (name, weight), got, wanted, noise in parts:
+            allowed = _TOLERANCE * _compute_total_tensor_norm([wanted]) + 2 * _compute_total_tensor_norm([noise])
+            allowed += _ROUNDING * (_compute_total_tensor_norm([weight]) + update_norm)
             if not _compute_total_tensor_norm([got - wanted]) <= allowed:  # NaN is a difference too.
                 return name
         return None

@@ -120,6 +120,20 @@ def test_native_names_what_it_cannot_run_and_auto_uses_pytorch(cause, settings, 
     assert read_model(chosen).tobytes() == read_model(run("torch", **settings)).tobytes()
 
 
+def test_a_library_that_disagrees_with_pytorch_is_not_used(run, monkeypatch):
+    step = Network.take_step
+    monkeypatch.setattr(
+        Network, "take_step", lambda network, batch, rate, loss: step(network, batch, 1.05 * rate, loss)
+    )
+    with pytest.raises(ScenarioError, match=r"torch\.optim"):
+        run()
+
+
+@pytest.mark.slow
+def test_the_rounding_of_a_deep_network_is_no_disagreement(run):
+    assert read_kernel(run(model={"name": USER + "deep"}, rounds=1, client={"lr": 1e-4})) == "native"
+
+
 def test_a_tiny_model_is_native_only_on_request(run):
     ours, theirs = run(model={"name": "linear"}), run("auto", model={"name": "linear"})
     assert (read_kernel(ours), read_kernel(theirs)) == ("native", "stack")

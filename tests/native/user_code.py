@@ -36,6 +36,11 @@ class Normalized(nn.Module):
         return self.head(self.norm((x + self.block(x)).relu().mean((2, 3))))
 
 
+def deep():
+    blocks = (nn.Sequential(nn.Conv2d(c, 16, 3, padding=1), nn.BatchNorm2d(16), nn.ReLU()) for c in [3] + [16] * 30)
+    return nn.Sequential(*blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(16, 4))
+
+
 def with_gelu():
     return nn.Sequential(nn.Conv2d(3, 4, (8, 12)), nn.GELU(), nn.Flatten())
 
