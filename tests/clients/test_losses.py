@@ -113,5 +113,7 @@ def test_the_default_loss_accepts_its_targets(kind: str) -> None:
         assert usual.count_output_units(targets) >= 1
     loss = get_catalog()[kind]()
     assert any(
-        loss.find_target_mismatch(TargetSpec(shape, classes)) is None for shape in ((), (4,)) for classes in (0, 2)
+        loss.find_target_mismatch(TargetSpec(shape, classes)) is None
+        for shape in ((), (2,), (4,))
+        for classes in (0, 2)
     )

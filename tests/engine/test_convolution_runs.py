@@ -12,6 +12,7 @@ import fedsim
 from fedsim.clients import training
 from fedsim.clients.kernels import kernel_selection
 from fedsim.clients.kernels.convnets import convolution
+from fedsim.core.numeric_rules import KERNELS_OF_0_3
 from fedsim.engine.run import session
 from fedsim.engine.run.folder import write_run_metadata
 from fedsim.study.verify import verify
@@ -111,7 +112,7 @@ def test_a_run_from_before_the_tuned_batch_norm_keeps_its_bits(name, base, tmp_p
         (folder / ".run.json").write_text(json.dumps(note))
 
     def force_earlier(function):
-        return lambda *arguments, **options: function(*arguments, **options | {"earlier": True})
+        return lambda *arguments, **options: function(*arguments, **options | {"rules": KERNELS_OF_0_3})
 
     scenario = base | {"model": {"name": f"{NETS}:{name}"}}
     with monkeypatch.context() as earlier:
