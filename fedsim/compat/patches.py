@@ -16,12 +16,15 @@ def forward_to_old_name(cls: type, old: str, new: str, method: Any, old_keywords
     """Store a function or property under its old name, and let its current name follow a patch of the old one."""
 
     def look_up(instance: object) -> Any:
-        found = _find_patch(type(instance), old, new, forwarder, method)
+        found: Any = getattr(type(instance), old, None)
+        if found is not method:
+            found = _find_patch(type(instance), old, new, forwarder, method)
         bind = getattr(type(found), "__get__", None)
         return found if bind is None else bind(found, instance, type(instance))
 
     def call(self: object, /, *args: Any, **kwargs: Any) -> Any:
-        if getattr(type(self), old, None) is method:  # Nothing is patched.
+        is_unpatched = getattr(type(self), old, None) is method
+        if is_unpatched:
             return method(self, *args, **kwargs)
         target = look_up(self)
         if kwargs:

@@ -148,6 +148,8 @@ class MessageAccount:
         """Return the size of one compressed vector of each of these lengths."""
         listed = lengths.tolist()
         sizes = {length: self.codec.count_bytes(length) if length else 0 for length in set(listed)}
+        if len(sizes) == 1:
+            return np.full(len(listed), sizes[listed[0]], np.int64)
         return np.array([sizes[length] for length in listed], np.int64)
 
     def _count_parameters(self, round: int, clients: Ids, paused: Mask | None = None) -> Ids:
