@@ -110,7 +110,7 @@ def draw_curves(result: Result, files: Sequence[Path], path: Path) -> None:
     runs = [run for run in used if run.trial is None and not run.exit_code]
     settings = _get_comparisons(result)
     figure = Figure(figsize=(4 + 2.4 * len(settings), 3.6), layout="constrained")
-    panels = figure.subplots(1, len(settings), sharey=True, squeeze=False)[0]
+    panels = figure.subplots(1, len(settings), sharex=True, sharey=True, squeeze=False)[0]
     lines = {}
     for axes, (setting, comparison) in zip(panels, settings.items(), strict=True):
         for index, label in enumerate(entry["label"] for entry in comparison["strategies"]):
@@ -243,6 +243,8 @@ def _format_benchmark(result: Result | None) -> str:
     )
     figure = f"![Test accuracy by round in each pattern](../figures/{BENCHMARK}.png)\n"
     link = f"[{BENCHMARK}.json](../cards/{BENCHMARK}.json) has every trial and seed ({_format_time(result['runs'])})."
+    if absent := [name for name in result["settings"] if all(run["setting"] != name for run in result["runs"])]:
+        summaries.append(f"**Not run:** {', '.join(absent)}.\n")
     return "\n".join([*summaries, figure, *chosen, link])
 
 

@@ -102,7 +102,7 @@ def _load_validated_card(path: Path, overrides: Overrides, quick: bool) -> Scena
     if full.card is None:
         text = "is missing; a card needs this section, with title, source, claims, hours and quick"
         raise ScenarioError([Problem(str(path), 1, 1, "card", text)])
-    short = override(apply_quick_overrides(full), overrides) if overrides else apply_quick_overrides(full)
+    short = _shorten(full, overrides)
     is_shortened = "rounds" in _list_keys(overrides)
     problems = dict.fromkeys(
         [*_find_invalid_claim_references(full, is_shortened), *_find_invalid_claim_references(short, is_shortened=True)]
@@ -110,6 +110,15 @@ def _load_validated_card(path: Path, overrides: Overrides, quick: bool) -> Scena
     if problems:
         raise ScenarioError(list(problems))
     return short if quick else full
+
+
+def _shorten(full: Scenario, overrides: Overrides) -> Scenario:
+    """Apply `card.quick`, except to the sections that the user has switched off. Overrides win over it."""
+    quick = _get_scenario_card(full).quick
+    removed = {key for key in _list_keys(overrides) if getattr(full, key, True) is None} - {"compare"}
+    kept = [(key, value) for key, value in quick.items() if key.partition(".")[0] not in removed]
+    short = apply_quick_overrides(full) if len(kept) == len(quick) else override(full, kept)
+    return override(short, overrides) if overrides else short
 
 
 def read_card_section(path: Path) -> tuple[Card | None, str]:

@@ -30,7 +30,7 @@ compare:
   - {name: FedVARP, strategy: {name: fedvarp}}
   - {name: FedStale, strategy: {name: fedstale, probabilities: estimated, cutoff: 50}, memory: {of: gradient}}
   - {name: FedAU, strategy: {name: fedau}}
-  - {name: FedAWE, strategy: {name: fedawe, output: mean}, probe: null}
+  - {name: FedAWE, strategy: {name: fedawe, clip: 0.5}, probe: null}
   - {name: FedAvg with 1/p, strategy: {name: fedavg, normalise: inverse_probability}}
 
 across:
@@ -60,7 +60,9 @@ card:
       weight in the hundreds. Its stored updates follow the decaying rate, as those of MIFA and FedVARP do; its authors
       leave them as they were sent
     - "FedAU: its intervals also advance in a round without participants, which its authors' code skips"
-    - "FedAWE: it clips, and is scored by the mean of the clients' models, as in its authors' code"
+    - >-
+      FedAWE: it clips at 0.5, as its authors' code does. They score the mean of all clients' models, which lags under
+      long absences, so tuning may choose the server's average instead
   seeds: 5
   last: 5
   target: {metric: test_accuracy, value: 0.45}
@@ -75,7 +77,7 @@ card:
       FedVARP: {strategy.server_lr: [0.5, 1]}
       FedStale: {strategy.beta: [0.3, 0.7]}
       FedAU: {strategy.cutoff: [20, 50]}
-      FedAWE: {strategy.clip: [0.5, 2]}
+      FedAWE: {strategy.output: [mean, average]}
       FedAvg with 1/p: {strategy.server_lr: [0.5, 1]}
     trials: {validation: 0.1, evaluate.clients: null}
   columns: [test_accuracy, client_accuracy_p1, rounds_to_target, bytes_sent, bytes_stored, probe_bias2, probe_variance]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -223,6 +224,15 @@ def test_every_method_of_the_benchmark_gets_eight_trials() -> None:
         grid = fit_grid_to_budget(tune.entries.get(label, {}), tune.grid)
         assert [*map(len, grid.values())] == [4, 2]
     assert "rounds" not in tune.trials
+
+
+@pytest.mark.usefixtures("stand_ins")
+def test_benchmark_takes_a_trace_as_its_page_says() -> None:
+    Path("phones.csv").write_text("client,start_s,end_s\n" + "".join(f"{k},0,99999\n" for k in range(300)))
+    page = (Path(__file__).parents[2] / "docs/explanation/rare-clients.md").read_text()
+    command = page.partition("--out runs/phones")[2].partition("```")[0].replace("\\\n", " ")
+    scenario = load_paper_reproduction_card("rare-clients", shlex.split(command)[1::2], quick=True)
+    assert (scenario.participation.kind, scenario.probe, scenario.rounds) == ("trace", None, 16)
 
 
 def test_split_of_pfllib_has_the_sizes_that_its_readme_prints(monkeypatch: pytest.MonkeyPatch) -> None:

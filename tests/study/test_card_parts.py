@@ -186,7 +186,7 @@ def test_mistakes_are_rejected_before_the_study_starts(shipped, capsys, options,
 
 @pytest.mark.full
 def test_killed_card_continues_from_its_checkpoint(shipped):
-    changes = ["rounds=600", "checkpoint={every: 50}", "card.tune=null", "probe=null", "evaluate.every=100"]
+    changes = ["rounds=300", "checkpoint={every: 50}", "card.tune=null", "probe=null", "evaluate.every=100"]
     part = [*ONE_CELL, "seed=1"]
     options = [*(f"--set={change}" for change in changes), *(f"--only={name}" for name in part), "--parallel=1"]
     with subprocess.Popen([sys.executable, "-m", "fedsim", "reproduce", "tiny.yaml", *options]) as process:

@@ -103,8 +103,12 @@ class PaperReproductionResult:
 
     @cached_property
     def summary_tables(self) -> list[TextTable]:
-        """The main table of each setting."""
-        return [build_summary_table(self.card, *pair, self.records) for pair in self.comparisons.items()]
+        """The main table of each setting that has a run."""
+        return [
+            build_summary_table(self.card, setting, comparison, self.records)
+            for setting, comparison in self.comparisons.items()
+            if any(run.outcome.status != NOT_RUN for run in comparison.entries)
+        ]
 
     @property
     def panels(self) -> list[MetricSubplot | ForestPlot]:

@@ -50,6 +50,7 @@ class Progress:
     @contextmanager
     def reporting(self) -> Iterator[None]:
         """Report at intervals while the block runs."""
+        self._began = monotonic()
         ended = Event()
 
         def repeat() -> None:
