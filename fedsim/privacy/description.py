@@ -30,7 +30,7 @@ def describe_units_of_epsilon(sections: Iterable[Mapping[str, Any]]) -> list[str
     meanings = dict.fromkeys(
         f"{describe_guarantee(privacy)['privacy']} ({privacy['neighbors']})"
         for privacy in sections
-        if "epsilon" in privacy
+        if {"epsilon", "kind", "unit", "delta", "neighbors"} <= privacy.keys()
     )
     start = "Epsilon" if len(meanings) == 1 else "The epsilons have different meanings"
     return [f"{start}: {'; '.join(meanings)}."] if meanings else []

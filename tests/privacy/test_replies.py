@@ -26,9 +26,11 @@ SCENARIO = DIGITS | {
     "on_client_error": "drop",
 }
 CUSTOM = {"model": {"name": f"{NETS}:Dense"}}
+NATIVE = {"client.kernel": "native"}
 FRAGILE = [
     ({"personal": "ditto"}, "dp_sgd"),
     ({"personal": "fedper"}, "local"),
+    ({"personal": "ditto"} | NATIVE, "dp_sgd"),
     ({"personal": "pfedme"}, "central"),
     ({"client.work": plugin("nets.py:Loop")}, "local"),
     ({"client.hooks": [f"{NETS}:Remembering"]}, "local"),
@@ -98,7 +100,7 @@ def test_every_accepted_scenario_delivers_the_same_cohorts(run, seed):
     assert_same_replies(run, change(SCENARIO, keys), extreme)
 
 
-@pytest.mark.parametrize("client", [{}, {"client.momentum": 0.9, "client.lane": 1}], ids=str)
+@pytest.mark.parametrize("client", [{}, {"client.momentum": 0.9, "client.lane": 1}, NATIVE], ids=str)
 def test_dittos_model_has_no_influence_on_later_updates(run, client):
     write_data()
     keys = private("dp_sgd") | client | {"personal": {"method": "ditto", "private": ["*.bias"]}}
