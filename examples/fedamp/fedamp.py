@@ -23,6 +23,8 @@ class FedAMP(Rule):
     """The state is a tensor (N, d) of the w_i."""
 
     linear = False
+    # `step` computes the u_i again, so the w_j must not change while a client trains.
+    needs = ("rounds",)
 
     alpha: float = 0.5
     sigma: float = 10.0

@@ -118,7 +118,10 @@ def test_worker_processes_give_the_same_bits(settings, tmp_path):
 
 
 def test_a_buffered_server_that_waits_for_all_sends_the_same_models(tmp_path):
-    scenario = load(AMP | {"participation": {"kind": "full"}, "rounds": 3})
+    source = (EXAMPLES / "fedamp" / "fedamp.py").read_text()
+    (tmp_path / "amp.py").write_text(source.replace('needs = ("rounds",)', ""))
+    strategy = {"name": f"{tmp_path}/amp.py:FedAMP"}
+    scenario = load(AMP | {"participation": {"kind": "full"}, "rounds": 3, "strategy": strategy})
     server = {"kind": "buffered", "buffer": 4, "concurrency": 4, "refill": "step"}
     buffered = read_model(fedsim.run(scenario, out=tmp_path / "b", server=server))
     np.testing.assert_array_equal(buffered, read_model(fedsim.run(scenario, out=tmp_path / "a")))
