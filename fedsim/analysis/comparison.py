@@ -456,7 +456,7 @@ class Comparison:
             }
             bytes_panel = plot_against_bytes_sent(panels[0], sent) if isinstance(panels[0], MetricSubplot) else None
             panels += [] if bytes_panel is None else [bytes_panel]
-        return self._results.add_feature_panels(panels, self.curves_by_time_and_updates)
+        return self._results.add_feature_panels(panels, self.curves_by_time_and_updates, band)
 
     def plot(self) -> Figure:
         """Return a matplotlib figure of each strategy's learning curves and paired differences to the baseline."""

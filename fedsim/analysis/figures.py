@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import ceil
+from textwrap import fill
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -44,7 +45,8 @@ class MetricSubplot:
 
     `target` is an optional metric value to reach, drawn as a horizontal line. `setting` names the runs that the
     subplot shows if other subplots show other runs. `styles` holds the curves' styles by label. Subplots of one
-    metric and `dataset` share their y axis. `averaged` says which of a run's evaluations give a point.
+    metric and `dataset` share their y axis. `averaged` says which of a run's evaluations give a point. `notes`
+    end the caption.
     """
 
     title: str
@@ -59,6 +61,7 @@ class MetricSubplot:
     y: AxisOptions = AxisOptions()
     dataset: frozenset[tuple[str, str]] = frozenset()
     averaged: str = ""
+    notes: tuple[str, ...] = ()
 
     @property
     def x_label(self) -> str:
@@ -110,11 +113,14 @@ def collect_styles(panels: Sequence[MetricSubplot | ForestPlot]) -> dict[str, in
     return {label: given[label] if label in given else next(free) for label in labels}
 
 
-def describe_panel_bands(panels: Sequence[MetricSubplot | ForestPlot]) -> str:
-    """Return the caption that says what a figure averages, and names its bands."""
+def describe_panel_bands(panels: Sequence[MetricSubplot | ForestPlot], width: int | None = None) -> str:
+    """Return the caption that says what a figure averages, and names its bands, in lines of `width` characters."""
     subplots = [panel for panel in panels if isinstance(panel, MetricSubplot)]
     bands = describe_bands(curve for panel in subplots for curve in panel.curves.values())
-    return "; ".join(filter(None, [*dict.fromkeys(panel.averaged for panel in subplots), bands]))
+    notes = dict.fromkeys(note for panel in subplots for note in panel.notes)
+    parts = [*filter(None, [*dict.fromkeys(panel.averaged for panel in subplots), bands, *notes])]
+    caption = "; ".join(parts)
+    return caption if width is None or len(caption) <= width else ";\n".join(fill(part, width) for part in parts)
 
 
 def name_methods(
@@ -171,12 +177,13 @@ def draw_panel_grid(figure: Figure, title: str, panels: Sequence[MetricSubplot |
     )  # inches per line sample and per character
     legend_rows = ceil(len(labels) / legend_columns)
     height = 3.55 * rows + 0.6 + 0.24 * legend_rows
+    caption = describe_panel_bands(panels, 70 * columns)  # The title is on its left.
     with rc_context(STYLE):
         figure.set_size_inches(5.4 * columns, height)
         top = 1 - (0.5 + 0.24 * legend_rows) / height
         figure.set_layout_engine("constrained", w_pad=0.13, h_pad=0.12, rect=(0, 0, 1, top))
         figure.text(0.013, 1 - 0.13 / height, title, ha="left", va="top", fontsize=14, fontweight="bold")
-        figure.text(0.987, 1 - 0.17 / height, describe_panel_bands(panels), ha="right", va="top", fontsize=8)
+        figure.text(0.987, 1 - 0.17 / height, caption, ha="right", va="top", fontsize=8)
         handles = [Line2D([], [], lw=2, **get_line_style(style)) for style in labels.values()]
         figure.legend(
             handles,

@@ -99,7 +99,7 @@ def draw_paper_figure(
     from matplotlib.lines import Line2D
 
     assert panels, "a figure needs at least one panel"
-    styles, caption = collect_styles(panels), describe_panel_bands(panels)
+    styles = collect_styles(panels)
     wide = len(panels) > MAX_PANELS_IN_COLUMN if width is None else width == "text"
     by_setting = [panel for panel in panels if isinstance(panel, MetricSubplot) and panel.setting]
     num_settings = len({panel.setting for panel in by_setting})
@@ -111,8 +111,7 @@ def draw_paper_figure(
         columns = min(len(panels), 3 if len(panels) % 3 == 0 and width else 2) if wide else 1
     rows, inches = ceil(len(panels) / columns), TEXT_WIDTH if wide else COLUMN_WIDTH
     legend_columns = _count_legend_columns([*styles], inches)
-    if SMALL_CHARACTER_WIDTH * len(caption) > inches:
-        caption = caption.replace("; ", ";\n", 1)
+    caption = describe_panel_bands(panels, int(inches / SMALL_CHARACTER_WIDTH))
     above, below = 0.18 * bool(heading), 0.12 * len(caption.splitlines())
     legend = 0.12 * ceil(len(styles) / legend_columns) + 0.06
     height = (SETTING_HEIGHT if num_settings > 1 else PANEL_HEIGHT) * rows + legend + above + below

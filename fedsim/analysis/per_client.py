@@ -110,7 +110,7 @@ CLIENT_SCORE_PLOTS = (
 )
 
 
-def build_client_score_plots(runs: Mapping[str, Sequence[ClientScores]]) -> list[MetricSubplot]:
+def build_client_score_plots(runs: Mapping[str, Sequence[ClientScores]], band: str = "ci") -> list[MetricSubplot]:
     """Return plots of how a final metric, such as accuracy, varies across the clients.
 
     `runs` maps each strategy's label to its per-client scores, one set of scores per seed. The scores are plotted
@@ -134,13 +134,13 @@ def build_client_score_plots(runs: Mapping[str, Sequence[ClientScores]]) -> list
         bands = {}
         for label, (seeds, kind) in curves.items():
             if points := [*filter(None, (view.compute(scores, kind) for scores in seeds if kind in scores.values))]:
-                bands[label] = _average_curves_over_seeds(points).clip_to_range(*get_metric_bounds(name))
+                bands[label] = _average_curves_over_seeds(points, band).clip_to_range(*get_metric_bounds(name))
         if bands:
             panels.append(MetricSubplot(f"{str(metric).replace('_', ' ')} {view.title}", bands, name, x_axis=view.axis))
     return panels
 
 
-def _average_curves_over_seeds(points: Sequence[CurvePoints]) -> ConfidenceBand:
+def _average_curves_over_seeds(points: Sequence[CurvePoints], band: str) -> ConfidenceBand:
     """Average curves of per-client scores over the seeds, and return the mean curve with its confidence band.
 
     Each x value is averaged over the seeds whose curve includes that x value.
@@ -149,7 +149,7 @@ def _average_curves_over_seeds(points: Sequence[CurvePoints]) -> ConfidenceBand:
     x, y = np.full((2, len(points), len(keys)), np.nan)
     for seed, (key, x_values, y_values) in enumerate(points):
         x[seed, keys.searchsorted(key)], y[seed, keys.searchsorted(key)] = x_values, y_values
-    return replace(compute_confidence_band([(keys, row) for row in y]), rounds=np.nanmean(x, axis=0))
+    return replace(compute_confidence_band([(keys, row) for row in y], kind=band), rounds=np.nanmean(x, axis=0))
 
 
 def build_client_score_plot_data(store: Store, run: str) -> dict[str, object]:

@@ -22,13 +22,13 @@ def build_privacy_tables(summaries: Summaries) -> list[TextTable]:
     return [TextTable("What epsilon means", ("", "", ""), tuple(rows))] if rows else []
 
 
-def build_privacy_plots(summaries: Summaries) -> list[MetricSubplot]:
+def build_privacy_plots(summaries: Summaries, kind: str = "ci") -> list[MetricSubplot]:
     """Plot the mean epsilon of up to ten groups of clients against their mean p_i."""
     curves = {}
     for label, runs in summaries.items():
         seeds = [groups for run in runs if (groups := run.get("privacy", {}).get("by_probability"))]
         if seeds and len(set(seeds[0]["p"])) > 1 and len({len(groups["p"]) for groups in seeds}) == 1:
-            band = compute_confidence_band([(np.arange(len(g["p"])), np.array(g["epsilon"])) for g in seeds])
+            band = compute_confidence_band([(np.arange(len(g["p"])), np.array(g["epsilon"])) for g in seeds], kind=kind)
             band = replace(band, rounds=np.mean([groups["p"] for groups in seeds], axis=0))
             curves[label] = band.clip_to_range(0.0, np.inf)
     axis = "participation probability, or share of rounds"

@@ -32,7 +32,7 @@ from fedsim.analysis.training_budgets import (
 from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.metric import Reduction
 from fedsim.metrics.registry import get_metric_bounds
-from fedsim.metrics.validity import is_global_model_untrained
+from fedsim.metrics.validity import is_global_model_untrained, is_measured
 from fedsim.store.queries import Series
 
 
@@ -117,7 +117,7 @@ class Results:
     def is_measured(self, metric: str, label: str) -> bool:
         """Return False if a group has runs, but the metric is meaningful for none of them."""
         runs = self.drawn[label].values()
-        return not runs or any(run.choose_metric(metric, any_data=self.any_data) for run in runs)
+        return not runs or any(is_measured(metric, run.row.summary) or self.read_curve(run, metric) for run in runs)
 
     def get_title(self, metric: str) -> str:
         """Return a metric's name, with a note if it was measured on training examples."""
@@ -183,18 +183,18 @@ class Results:
         return [*build_privacy_tables(self.summaries), *build_tenth_tables(self.summaries)]
 
     def add_feature_panels(
-        self, panels: list[MetricSubplot | ForestPlot], budgets: list[TrainingBudgetCurves]
+        self, panels: list[MetricSubplot | ForestPlot], budgets: list[TrainingBudgetCurves], band: str = "ci"
     ) -> list[MetricSubplot | ForestPlot]:
         """Extend the curves over rounds with the plots against time, staleness and the clients."""
         return [
-            *add_time_and_update_count_plots(panels, budgets, self._read_budget_curves, [*self.groups]),
-            *build_staleness_panels(self.summaries),
-            *self._build_client_score_plots(),
-            *build_tenth_plots(self.summaries),
-            *build_privacy_plots(self.summaries),
+            *add_time_and_update_count_plots(panels, budgets, self._read_budget_curves, [*self.groups], band),
+            *build_staleness_panels(self.summaries, band),
+            *self._build_client_score_plots(band),
+            *build_tenth_plots(self.summaries, band),
+            *build_privacy_plots(self.summaries, band),
         ]
 
-    def _build_client_score_plots(self) -> list[MetricSubplot]:
+    def _build_client_score_plots(self, band: str) -> list[MetricSubplot]:
         scores = {}
         for store, runs in self.runs.open_databases():
             for run in runs:
@@ -204,7 +204,7 @@ class Results:
                         values = {kind: value for kind, value in scores[run].values.items() if kind != "client"}
                         scores[run] = replace(scores[run], values=values)
         return build_client_score_plots(
-            {label: [scores[run] for run in runs.values() if run in scores] for label, runs in self.drawn.items()}
+            {label: [scores[run] for run in runs.values() if run in scores] for label, runs in self.drawn.items()}, band
         )
 
 

@@ -130,6 +130,12 @@ class RecordedRun:
             return f"personal_{metric.removeprefix('client_')}"
         return None
 
+    def describe_stand_in(self, metric: str) -> str:
+        """Return the data on which the clients' own models are evaluated, if they stand in for the global model."""
+        if is_measured(metric, self.row.summary) or self.choose_metric(metric, any_data=True) is None:
+            return ""
+        return str(self.client_evaluation.get("on"))
+
     @cached_property
     def settings(self) -> dict[str, str]:
         """The scenario's values as text by dotted key, and the hashes of the input files."""

@@ -13,7 +13,9 @@ from fedsim.analysis.figures import MetricSubplot
 STALENESS_KEY = "staleness"
 
 
-def build_staleness_panels(summaries: Mapping[str, Iterable[Mapping[str, Any]]]) -> list[MetricSubplot]:
+def build_staleness_panels(
+    summaries: Mapping[str, Iterable[Mapping[str, Any]]], band: str = "ci"
+) -> list[MetricSubplot]:
     """Plot the cumulative distribution of the staleness of client updates, for each asynchronous strategy.
 
     Synchronous runs are omitted.
@@ -24,7 +26,7 @@ def build_staleness_panels(summaries: Mapping[str, Iterable[Mapping[str, Any]]])
         if percentiles:
             steps = np.unique(np.concatenate(percentiles))
             shares = [(steps, np.searchsorted(values[1:], steps, side="right") / 100) for values in percentiles]
-            curves[label] = compute_confidence_band(shares).clip_to_range(0.0, 1.0)
+            curves[label] = compute_confidence_band(shares, kind=band).clip_to_range(0.0, 1.0)
     return (
         [MetricSubplot("share of updates with at most this staleness", curves, "share", x_axis=STALENESS_KEY)]
         if curves

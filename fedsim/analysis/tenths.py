@@ -26,13 +26,15 @@ def _collect(runs: Summaries) -> dict[str, dict[str, list[list[float]]]]:
     return metrics
 
 
-def build_tenth_plots(runs: Summaries) -> list[MetricSubplot]:
+def build_tenth_plots(runs: Summaries, kind: str = "ci") -> list[MetricSubplot]:
     """Return one plot per metric, with a curve for each label."""
     plots = []
     for name, by_label in _collect(runs).items():
         bands: dict[str, ConfidenceBand] = {}
         for label, seeds in by_label.items():
-            band = compute_confidence_band([(np.arange(1, TENTHS + 1), np.array(values)) for values in seeds])
+            band = compute_confidence_band(
+                [(np.arange(1, TENTHS + 1), np.array(values)) for values in seeds], kind=kind
+            )
             bands[label] = band.clip_to_range(*get_metric_bounds(name))
         plots.append(MetricSubplot(get_metric_or_placeholder(name).display_name, bands, name, x_axis=AXIS))
     return plots

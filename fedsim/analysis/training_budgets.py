@@ -66,17 +66,19 @@ class TrainingBudgetCurves:
         """The largest simulated time, or number of client updates, that all runs have reached."""
         return min(self._budgets_spent_by_runs)
 
-    def build_mean_curves_plot(self, target: float | None = None) -> MetricSubplot:
+    def build_mean_curves_plot(self, target: float | None = None, band: str = "ci") -> MetricSubplot:
         """Return a plot of each strategy's mean curve over seeds. A curve ends where its shortest run ends."""
-        curves = {label: self._average_over_seeds(list(seeds.values())) for label, seeds in self.runs.items() if seeds}
+        curves = {
+            label: self._average_over_seeds(list(seeds.values()), band) for label, seeds in self.runs.items() if seeds
+        }
         return MetricSubplot(
             f"{get_display_name(self.metric)} over {AXIS_LABELS[self.axis]}", curves, self.metric, target, self.axis
         )
 
-    def _average_over_seeds(self, runs: list[tuple[Vector, Vector]]) -> ConfidenceBand:
+    def _average_over_seeds(self, runs: list[tuple[Vector, Vector]], kind: str) -> ConfidenceBand:
         x_values = np.linspace(max(spent[0] for spent, _ in runs), min(spent[-1] for spent, _ in runs), CURVE_POINTS)
         band = compute_confidence_band(
-            [(np.arange(CURVE_POINTS), np.interp(x_values, spent, values)) for spent, values in runs]
+            [(np.arange(CURVE_POINTS), np.interp(x_values, spent, values)) for spent, values in runs], kind=kind
         )
         return replace(band, rounds=x_values[band.rounds.astype(np.int64)]).clip_to_range(
             *get_metric_bounds(self.metric)
@@ -149,7 +151,11 @@ def build_budget_curves(metric: str, labels: list[str], read: SeriesReader) -> l
 
 
 def add_time_and_update_count_plots(
-    panels: list[MetricSubplot | ForestPlot], budgets: list[TrainingBudgetCurves], read: SeriesReader, labels: list[str]
+    panels: list[MetricSubplot | ForestPlot],
+    budgets: list[TrainingBudgetCurves],
+    read: SeriesReader,
+    labels: list[str],
+    band: str = "ci",
 ) -> list[MetricSubplot | ForestPlot]:
     """Extend a figure of metrics by round with plots against simulated time and the number of client updates.
 
@@ -160,7 +166,7 @@ def add_time_and_update_count_plots(
         return panels
     main = budgets[0].metric
     target = next((panel.target for panel in panels if isinstance(panel, MetricSubplot) and panel.metric == main), None)
-    added: list[MetricSubplot | ForestPlot] = [curves.build_mean_curves_plot(target) for curves in budgets]
+    added: list[MetricSubplot | ForestPlot] = [curves.build_mean_curves_plot(target, band) for curves in budgets]
     lengths = [rounds[-1] for label in labels for rounds, _ in read(main, label).values()]
     if max(lengths) <= MAX_ROUNDS_RATIO * min(lengths):
         return panels + added
@@ -169,7 +175,7 @@ def add_time_and_update_count_plots(
             added.append(panel)
         elif panel.metric != main:
             added += [
-                curves.build_mean_curves_plot(panel.target)
+                curves.build_mean_curves_plot(panel.target, band)
                 for curves in build_budget_curves(panel.metric, labels, read)[:1]
             ]
     return added

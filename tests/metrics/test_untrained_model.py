@@ -30,6 +30,7 @@ def folder(tmp_path, monkeypatch, quick_studies):
     Path("s.yaml").write_text(json.dumps(SCENARIO))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clients", ["all", None])
 def test_one_run(clients, capsys):
     run = fedsim.run("s.yaml", verbose=True, evaluate__clients=clients)
@@ -59,10 +60,20 @@ def test_a_sweep(seeds, capsys):
     assert pd.read_csv("study/sweep.csv").test_accuracy.notna().all()
 
 
+def test_personal_models_that_stand_in_are_marked():
+    run = fedsim.run("s.yaml", evaluate__clients="all")
+    for metric in ("test_accuracy", "client_accuracy_mean", "personal_accuracy_mean"):
+        is_stand_in = not metric.startswith("personal")
+        assert ("†" in fedsim.table(run.folder, metric=metric, format="text")) == is_stand_in
+        assert ("FedPer: personal" in fedsim.figure(run.folder, y=metric).texts[0].get_text()) == is_stand_in
+
+
 def test_a_target_is_not_counted_as_missed():
-    entries = [{"name": "shared", "personal": None}, "fedavg"]
+    entries = [{"name": "shared", "personal": None}, "fedavg", "local"]
     result = fedsim.compare("s.yaml", entries, seeds=2, parallel=1, target="test_loss=9", out="study")
-    assert result.table.test_loss.isna().tolist() == result.table.rounds_to_target.isna().tolist() == [False, True]
+    assert (
+        result.table.test_loss.isna().tolist() == result.table.rounds_to_target.isna().tolist() == [False, True, True]
+    )
     assert build_comparison_tables(result)[-1].rows[1][1:] == ("not measured", "–", "–", "–")
     assert r"& not measured \\" in Path("study/table.tex").read_text()
 

@@ -228,7 +228,16 @@ class MetricCurvesFigure:
         averaged = "last evaluation" if self._x_key else ""
         if (last := Measure(self.runs, metric, self.config.smooth).last) > 1:
             averaged = f"mean of the last {last} evaluations"
-        return [replace(subplot, x=self._x_options, y=y, averaged=averaged) for subplot in subplots]
+        notes = self._describe_stand_ins(metric, {label for subplot in subplots for label in subplot.curves})
+        return [replace(subplot, x=self._x_options, y=y, averaged=averaged, notes=notes) for subplot in subplots]
+
+    def _describe_stand_ins(self, metric: str, drawn: set[str]) -> tuple[str, ...]:
+        labels: dict[str, set[str]] = {}
+        for by_label in self._runs_by_panel.values():
+            for label, runs in by_label.items():
+                if label in drawn and (data := runs[0].describe_stand_in(metric)):
+                    labels.setdefault(data, set()).add(label)
+        return tuple(f"{', '.join(sorted(names))}: personal models on {data}" for data, names in labels.items())
 
     def _compute_mean_curve(self, runs: Sequence[RecordedRun], metric: str) -> ConfidenceBand:
         results = Results(self.runs, {"": runs}, last=self.config.smooth, any_data=True)

@@ -140,8 +140,7 @@ class Measure:
         metric = run.choose_metric(self.metric, any_data=True)
         if metric is None:
             return Sample(problem=NOT_MEASURED)
-        is_stand_in = self.metric.startswith("test_") and metric != self.metric
-        stand_in = str(run.client_evaluation.get("on")) if is_stand_in else ""
+        stand_in = run.describe_stand_in(self.metric)
         final = run.get_summary_section("final")
         if (self.last, self.budget, self.target) == (1, None, None) and metric in final:
             # JSON holds a number that is not finite as text.
