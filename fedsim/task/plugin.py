@@ -20,7 +20,7 @@ import inspect
 import re
 from collections.abc import Callable
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, get_args
 
 import numpy as np
 
@@ -103,7 +103,7 @@ class CustomLoss(TokenMaskingLoss):
     The model gets as many output units as it would with fedsim's default loss for the dataset.
     """
 
-    model_output_kind = "any"
+    model_output_kind: ClassVar[OutputKind] = "any"
     is_custom = True
 
     def count_output_units(self, targets: TargetSpec) -> int:

@@ -53,6 +53,17 @@ def test_a_step_sees_one_whole_batch_and_the_test_loss_the_whole_test_set(loss, 
     assert experiment.evaluator.evaluate(params)["loss"] == pytest.approx(compute(data.test.x, data.test.y).item())
 
 
+@pytest.mark.parametrize("batch_size", [16, 1100])
+def test_the_fastest_kernel_of_a_wide_network_equals_the_plain_loop(batch_size):
+    keys = {"task__loss": "cox", "model": {"name": "mlp", "hidden": [128, 128]}}
+    deltas = []
+    for kernel in ({}, {"kernel": "torch"}):
+        client = {"local_steps": 1, "batch_size": batch_size, "lr": 0.1} | kernel
+        trainer = build(np.tile(ROWS, (15, 1)), np.tile(TARGETS, (15, 1)), client=client, **keys).trainer
+        deltas.append(trainer.train(trainer.create_initial_model(), np.arange(2), 1).deltas)
+    np.testing.assert_allclose(*deltas, atol=1e-6)
+
+
 @pytest.mark.parametrize("events", [[0, 0, 0], [1, 1, 0], [1]])
 def test_batches_with_nothing_to_learn_are_harmless(events):
     output = torch.tensor([1e4, 0, -1e4][: len(events)], requires_grad=True)
