@@ -338,7 +338,7 @@ def _estimate_round_s(path: Path, changed: Scenario, quick: bool) -> float:
 def _hash_data_by_setting(
     study: ComparisonPlan, comparisons: Mapping[str, Comparison], known: DataHashes
 ) -> dict[str, str]:
-    hashes = {}
+    hashes: dict[str, str] = {}
     for setting in (part.setting for part in study.parts):
         prefix = "" if setting.scenario.data == study.scenario.data else f"{setting.name} "
         by_seed = hash_data_by_seed(setting.scenario, comparisons[setting.label], known)

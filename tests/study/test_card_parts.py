@@ -112,6 +112,16 @@ def test_result_has_every_trial_and_seed_with_its_origin(shipped):
     assert "–" not in shipped.summary_tables[0].rows[1]
 
 
+@pytest.mark.full
+def test_stored_bytes_include_the_servers_optimizer_and_correction(shipped):
+    added = ["fedadam", "scaffold", "fedawe"]
+    result, _ = run("card.tune=null", add=added, only=["plain", *added, "often", "seed=1"])
+    stored = {record.entry: record.totals["bytes_stored"] for record in result.records}
+    assert stored["fedadam"] >= stored["plain"] + 2 * 8 * 4
+    assert stored["scaffold"] >= stored["plain"] + 5 * 8 * 4
+    assert stored["fedawe"] >= stored["plain"] + 4 * 8 * 4
+
+
 def test_parts_merge_into_the_whole_without_their_folders(shipped):
     first, _ = run(only=[*ONE_CELL, "seed=2"], record="parts.jsonl")
     assert list_trained() == ["plain"] * 3
@@ -138,6 +148,7 @@ def test_added_copy_of_a_baseline_gets_its_row_and_nothing_else_is_trained(shipp
     assert printed.err.index("expected time") < printed.err.index(" left")
 
 
+@pytest.mark.full
 def test_another_protocol_trains_the_baselines_again(shipped):
     _, messages = run(add=["mifa"], only=ONE_CELL, quick=True)
     assert "protocol" in messages
@@ -153,6 +164,7 @@ def test_other_test_labels_change_no_tuned_setting_and_are_not_quoted(shipped):
     assert result.published_values[0]["mean"] == pytest.approx(1 - shipped.published_values[0]["mean"])
 
 
+@pytest.mark.full
 def test_diverged_runs_are_recorded_and_reported(shipped):
     options = {"add": ["fedavg:server_lr=1e38:client.lr=1000"], "only": ["often"], "record": "mine.jsonl"}
     result, _ = run(**options)

@@ -18,6 +18,7 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.run_set import get_global_model_metric
 from fedsim.core import ClientData
 from fedsim.core.config.serialization import serialize_config_value
+from fedsim.core.state_serialization import flatten_state
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.scenario import Scenario, replace_paths_with_hashes
 from fedsim.scenario.card import BYTES_SENT, BYTES_STORED, Card
@@ -30,7 +31,6 @@ _SUMMARY_KEYS = (
 )
 _TIMES = ("round_s", "evaluate_s", "probe_s")
 _TRAFFIC = ("bytes_up", "bytes_down")
-_STORED = ("server state", "stored client state")
 
 
 def compute_dataset_sha256(data: Any) -> str:
@@ -131,11 +131,17 @@ def describe_run(
 
 
 def _count_stored_bytes(run: PlannedRun, data: ClientData) -> int:
-    """Return what the server and the clients keep between rounds, as `fedsim plan` counts it."""
+    """Return what the server and all clients keep between rounds, beside the global model."""
     from fedsim.engine.experiment import build_experiment
-    from fedsim.study.resource_estimates import estimate_cohort_sizes, list_memory_and_disk_needs
 
     # The probe stores updates for every strategy.
     experiment = build_experiment(replace(run.scenario, probe=None), data, run.inputs)
-    needs = list_memory_and_disk_needs(experiment, estimate_cohort_sizes(experiment))
-    return sum(need.nbytes for need in needs if need.name in _STORED)
+    population = replace(experiment.population, layout=experiment.trainer.layout)
+    states: list[Any] = []
+    if (rule := run.scenario.strategy.rule) is not None:
+        params = experiment.trainer.create_initial_model()[: experiment.trainer.layout.size]
+        states += [part.start(params, population) for part in (rule, rule.get_correction()) if part is not None]
+        if rule.server_optimizer is not None:
+            states.append(rule.server_optimizer.init(params))
+    at_server = sum(array.nbytes for array in flatten_state(states).values())
+    return at_server + population.num_clients * experiment.client_state.bytes_per_client
