@@ -412,7 +412,8 @@ class Comparison:
                     row["rounds_to_target_p_logrank"] = self.compute_log_rank_p_value(label)
             rows.append(row)
         frame = pd.DataFrame(rows).set_index("strategy")
-        return frame[sorted(map(str, frame.columns), key=self._comes_last)]
+        columns = sorted(map(str, frame.columns), key=self._comes_last)
+        return frame[columns]
 
     def _comes_last(self, column: str) -> bool:
         """Unless it was requested, epsilon follows all other columns, so that privacy does not move them."""

@@ -126,7 +126,8 @@ def format_comparison_as_csv(comparison: Comparison) -> str:
             row["rounds_to_target"] = "".join(_format_rounds_to_target(comparison, label))
         rows.append(row)
     frame = pd.DataFrame(rows)
-    return escape_text_cells(frame[sorted(map(str, frame.columns), key=comparison._comes_last)]).to_csv(index=False)
+    columns = sorted(map(str, frame.columns), key=comparison._comes_last)
+    return escape_text_cells(frame[columns]).to_csv(index=False)
 
 
 def find_significantly_best_strategy(comparison: Comparison, measure: ComparisonMetric) -> str | None:
