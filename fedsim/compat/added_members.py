@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import dis
 import logging
 import sys
 from collections.abc import Callable, Collection
+from dataclasses import MISSING, Field
 from functools import wraps
 from inspect import get_annotations, getattr_static, isfunction, signature
 from typing import Any
@@ -37,6 +39,27 @@ class HiddenHelper:
         vars(instance)[self.name] = value
 
 
+class HiddenField(HiddenHelper):
+    """A user's dataclass field with the name of a later method. `helper` is its default, or MISSING.
+
+    fedsim gets the method where its code spells out the name, and the value where it loops over the fields.
+    """
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        caller = sys._getframe(1)
+        code = caller.f_code
+        is_spelled_out = dis.opname[code.co_code[caller.f_lasti]].startswith("LOAD_") or self.name in code.co_consts
+        if caller.f_globals.get("__name__", "").startswith("fedsim.") and (instance is None or is_spelled_out):
+            return getattr_static(self.base, self.name).__get__(instance, owner)
+        value = getattr(instance, "__dict__", {}).get(self.name, self.helper)
+        # If `dataclass` saw a Field again after naming it, it would replace this descriptor with the default.
+        if isinstance(value, Field) and value.name:
+            value = value.default
+        if value is MISSING:
+            raise AttributeError(self.name)
+        return value
+
+
 def is_hidden_helper(cls: type, name: str) -> bool:
     """Return whether fedsim takes a member of a user's class for a helper."""
     return isinstance(getattr_static(cls, name, None), HiddenHelper)
@@ -58,11 +81,19 @@ def guard_added_members(base: type[Any], names: Collection[str]) -> None:
 
 
 def _adapt(cls: type, names: Collection[str]) -> None:
-    for name, member in list_users_members(cls).items():
+    members = list_users_members(cls)
+    annotations = {}
+    for one in reversed(cls.__mro__):
+        if not one.__module__.startswith("fedsim."):
+            annotations |= get_annotations(one)
+    for name, member in (dict.fromkeys(get_annotations(cls), MISSING) | members).items():
         if isinstance(member, HiddenHelper) or (name not in names and f"{name}()" not in names):
             continue
         base = next(base for base in cls.__mro__ if base.__module__.startswith("fedsim.") and name in vars(base))
-        if name in names and _is_helper(cls, base, name, member):
+        if name in names and name in annotations:
+            if _is_unrelated_field(base, name, member, str(annotations[name])):
+                type.__setattr__(cls, name, HiddenField(base, name, member))
+        elif name in names and _is_helper(cls, base, name, member):
             type.__setattr__(cls, name, HiddenHelper(base, name, member))
         elif f"{name}()" in names and isfunction(member):
             expected = getattr(base, name)
@@ -70,9 +101,16 @@ def _adapt(cls: type, names: Collection[str]) -> None:
                 type.__setattr__(cls, name, _drop_added_arguments(member, expected))
 
 
+def _is_unrelated_field(base: type, name: str, member: Any, annotation: str) -> bool:
+    default = member.default if isinstance(member, Field) else member
+    # A field may override any other property, but `Strategy.rule` is never a plain value.
+    if name == "rule":
+        return isinstance(default, str | int | float)
+    is_override = callable(default) or "Callable" in annotation
+    return isfunction(vars(base)[name]) and not is_override
+
+
 def _is_helper(cls: type, base: type, name: str, member: Any) -> bool:
-    if any(name in get_annotations(one) for one in cls.__mro__ if not one.__module__.startswith("fedsim.")):
-        return False
     expected = vars(base)[name]
     is_method = isfunction(member) or isinstance(member, staticmethod | classmethod)
     if not (isfunction(expected) or isinstance(expected, staticmethod | classmethod)):

@@ -80,7 +80,7 @@ def collect_hooks(component: object, others: Sequence[ClientHooks] = (), *, is_h
 def list_created_hooks(component: Any) -> tuple[Any, ...]:
     """Return the result of a component's `create_client_hooks`, if it has that method."""
     create = getattr(component, "create_client_hooks", None)
-    if create is None:
+    if not callable(create):
         return ()
     if not is_users(component):
         return tuple(create())

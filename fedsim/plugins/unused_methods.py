@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 from inspect import isfunction
 
-from fedsim.compat.added_members import HiddenHelper
+from fedsim.compat.added_members import HiddenField, HiddenHelper
 from fedsim.compat.signatures import (
     accepts,
     count_equal_names,
@@ -71,7 +71,9 @@ def explain_unused_methods(cls: type, role: type) -> Iterator[str]:
     hooks = list_hook_methods(cls) if can_have_hooks(role) else frozenset()
     for name, member in list_users_members(cls).items():
         reason: str | None
-        if isinstance(member, HiddenHelper):
+        if isinstance(member, HiddenField):
+            reason = None
+        elif isinstance(member, HiddenHelper):
             reason = _explain_helper(member)
         elif name in hooks:
             is_idle = name != "check_setup" and not _acts_on_clients(cls)
@@ -84,6 +86,18 @@ def explain_unused_methods(cls: type, role: type) -> Iterator[str]:
             code = getattr(get_function(getattr(member, "helper", member)), "__code__", None)
             place = "" if code is None else f"{code.co_filename}:{code.co_firstlineno}: "
             yield f"{place}warning: fedsim never calls {cls.__name__}.{name}; {reason}"
+    yield from _explain_shadowed_methods(cls)
+
+
+def _explain_shadowed_methods(cls: type) -> Iterator[str]:
+    """Yield a warning for each method of a mixin that comes after fedsim's class among the bases."""
+    known = set(CLIENT_METHODS).union(*_OTHER_METHODS.values(), ["create_client_hooks"])
+    shadowed = known - list_users_members(cls).keys()
+    for mixin in cls.__mro__:
+        if not mixin.__module__.startswith("fedsim.") and "plugin_ref" not in vars(mixin):
+            for name in sorted(shadowed.intersection(vars(mixin))):
+                remedy = f"list {mixin.__name__} first among the base classes of {cls.__name__}"
+                yield f"warning: fedsim never calls {mixin.__name__}.{name}; {remedy}"
 
 
 def _acts_on_clients(cls: type) -> bool:

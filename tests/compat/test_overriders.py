@@ -1,7 +1,7 @@
 """Subclasses and metrics that were written for an earlier release keep working beside what fedsim has added since."""
 
 import inspect
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 
 import pytest
 
@@ -14,6 +14,7 @@ from fedsim.scenario import from_dict
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.gossip import Gossip
 from tests.compat.added_members import find_added_members, list_public_classes
+from tests.plugins.test_client_examples import read_model
 from tests.plugins.test_every_hook import BASE
 
 REMEDY = "run python -m tests.compat.added_members"
@@ -58,6 +59,61 @@ def test_a_helper_with_the_name_of_a_later_option_survives_the_constructor():
 
     assert replace(Old(), server_lr=2.0).cutoff() == 3
     assert Old() == Old()
+
+
+@pytest.mark.parametrize("default", [{}, {"default": 1}, {"default_factory": int}])
+def test_a_field_may_have_the_name_of_any_later_method(default):
+    added = find_added_members()
+    for cls in (FedAvg, PersonalMethod, Gossip):
+        names = [name for base in cls.__mro__ for name in added[base] if inspect.isfunction(vars(base).get(name))]
+        assert names
+        space = {name: field(**default) for name in names if default} | {"__annotations__": dict.fromkeys(names, int)}
+        old = dataclass(frozen=True, kw_only=True)(type("Old", (cls,), space | {"train": Ahead.train}))
+        config = replace(old(**dict.fromkeys(names, 2)))
+        for name in names:
+            assert getattr(config, name) == asdict(config)[name] == 2
+            assert eval(f"config.{name}", {"__name__": "fedsim.caller", "config": config}).__name__ == name
+
+
+@dataclass(frozen=True, kw_only=True)
+class RuleWithFields(FedAvg):
+    adjust_loss: float
+    before_upload: bool = field(default=True)
+    check_setup: bool = True
+    create_client_hooks: bool = True
+    declare_state: tuple[int, ...] = field(default_factory=tuple)
+    mask_parameters: str | None = None
+    rule: str = "mean"
+
+    def adjust_gradient(self, step, gradient):
+        assert (self.rule, self.before_upload, self.declare_state) == ("mean", True, ())
+        return self.adjust_loss * gradient
+
+
+@dataclass(frozen=True, kw_only=True)
+class MethodWithFields(PersonalMethod):
+    predict: float = 0.5
+    create_rule: bool = True
+    create_client_hooks: bool = True
+    get_fine_tuning: bool = False
+
+    def train(self, lane):
+        assert self.predict == 0.25
+        lane.train()
+
+
+def test_fields_with_the_names_of_later_methods_are_options(tmp_path, caplog):
+    plain = fedsim.run(from_dict(BASE), out=tmp_path / "plain", client__lr=0.2)
+    run = fedsim.run(
+        from_dict(BASE),
+        out=tmp_path / "fields",
+        strategy={"name": RuleWithFields, "adjust_loss": 2},
+        personal={"method": MethodWithFields, "predict": 0.25},
+        evaluate={"clients": "all"},
+    )
+    assert read_model(run) == pytest.approx(read_model(plain), abs=1e-6)
+    assert "predict: 0.25" in (run.folder / "scenario.yaml").read_text()
+    assert "never calls" not in caplog.text
 
 
 class Ahead(PersonalMethod):

@@ -10,6 +10,7 @@ from fedsim.core.client_hooks import HOOK_METHODS
 from fedsim.engine.experiment import build_experiment
 from fedsim.plugins.unused_methods import CLIENT_METHODS
 from fedsim.scenario import from_dict
+from fedsim.strategies.fedavg import FedAvg
 
 BASE = {
     "name": "hooks",
@@ -185,3 +186,14 @@ def test_an_option_may_have_an_old_name_of_fedsim(load):
     body = "def __init__(self, tokens: int = 4): super().__init__(nn.Linear(4, tokens), nn.Linear(tokens, 3))"
     experiment = build_experiment(load("nn.Sequential", body, "model={name: @, tokens: 7}"))
     assert experiment.trainer.layout.shapes[0] == (7, 4)
+
+
+class Doubling:
+    def adjust_loss(self, step, loss):
+        return 2 * loss
+
+
+@pytest.mark.parametrize("bases", [(Doubling, FedAvg), (FedAvg, Doubling)])
+def test_a_mixin_that_its_base_class_hides_is_named(tmp_path, caplog, bases):
+    fedsim.run(from_dict(BASE), out=tmp_path, strategy={"name": type("Mixed", bases, {"__module__": __name__})})
+    assert ("Doubling.adjust_loss" in caplog.text) == (bases[0] is FedAvg)
