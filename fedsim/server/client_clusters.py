@@ -260,7 +260,10 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
         if self._per_client_arrays is None:
             self._per_client_arrays = self._find_per_client_arrays(clusters.server_states[0].params)
         before = [pack_state(item) for item in clusters.server_states]
-        client_arrays = {name: np.zeros(len(cluster_of), before[0][name].dtype) for name in self._per_client_arrays}
+        client_arrays = {
+            name: np.zeros((len(cluster_of), *before[0][name].shape[1:]), before[0][name].dtype)
+            for name in self._per_client_arrays
+        }
         for model, arrays in enumerate(before):
             for name in self._per_client_arrays:
                 client_arrays[name][clusters.cluster_of == model] = arrays[name]
