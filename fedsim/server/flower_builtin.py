@@ -18,6 +18,7 @@ from fedsim.backends.flower_strategy_messages import ARRAYS, METRICS, params_to_
 from fedsim.backends.grid import cast_replies_to_flower_messages
 from fedsim.core import Cohort, Failure, Layout, Reply, ScenarioError
 from fedsim.core.aggregation_requests import sum_statistics_exactly
+from fedsim.core.attackers import Attackers
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import BUFFERS
 from fedsim.core.rng import derive_rng_key
@@ -25,6 +26,7 @@ from fedsim.models.lora.factors import AdapterLayout
 from fedsim.plugins.randomness import restoring_global_generators
 from fedsim.server.base import RoundResult, ServerState, ServerStrategy
 from fedsim.server.lora import measure_lora_aggregation_error
+from fedsim.server.model_buffers import drop_poisoners
 from fedsim.strategies.flower import builtin
 from fedsim.strategies.stock import StockFlowerStrategy
 
@@ -34,7 +36,7 @@ class FlowerBuiltinStrategy(ServerStrategy):
 
     It converts between fedsim's flat parameter vector and Flower's named arrays. The Flower strategy sees only the
     trainable parameters. Buffers, such as batch norm statistics, are sent separately. They are averaged with each
-    client weighted by its number of examples, as Flower does.
+    client weighted by its number of examples, as Flower does, but without attackers that poison their batches.
     """
 
     def __init__(
@@ -44,6 +46,7 @@ class FlowerBuiltinStrategy(ServerStrategy):
         participation: Callable[[int], Ids],
         seed: int,
         adapters: AdapterLayout | None = None,
+        attackers: Attackers | None = None,
     ) -> None:
         logging.getLogger("flwr").setLevel(logging.WARNING)
         self.config, self.name = config, config.flower
@@ -53,6 +56,7 @@ class FlowerBuiltinStrategy(ServerStrategy):
         self.layout = layout
         self.participation = participation
         self.seed = seed
+        self.attackers = attackers
         self.adapters = adapters if adapters is not None and adapters.layer_names else None
         self._cohort = Cohort(0, np.zeros(0, np.int64))
         self._first_node_id = 0
@@ -122,9 +126,10 @@ class FlowerBuiltinStrategy(ServerStrategy):
             params = self.layout.flatten({name: array.numpy() for name, array in averaged.items()})
         clients = np.array([reply.node for reply in received], np.int64)
         shares = np.array([reply.statistics["examples"] for reply in received], np.float64)
-        if len(buffers) and shares.sum() > 0:
+        honest = drop_poisoners(shares, self.attackers, clients, server_round)
+        if len(buffers) and honest.sum() > 0:
             rows = np.array([row for row in client_buffers if row is not None], np.float64)
-            buffers = (np.einsum("i,ij->j", shares, rows) / shares.sum()).astype(np.float32)
+            buffers = (np.einsum("i,ij->j", honest, rows) / honest.sum()).astype(np.float32)
         self.state = ServerState(np.concatenate([params, buffers]) if len(buffers) else params, None, None)
         deltas = [reply.sums["delta"] for reply in received]
         reports = {}

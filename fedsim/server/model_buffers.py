@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from fedsim.core.aggregation_requests import BUFFERS as TRAINED_BUFFERS
+from fedsim.core.attackers import Attackers
 from fedsim.core.contracts import Ids, LinearSum, Vector
 from fedsim.core.messages import BUFFERS
 from fedsim.server.steps import AggregationStep, ServerRound
@@ -34,8 +35,12 @@ class AverageBuffers(AggregationStep):
 
 
 def _get_weights(round: ServerRound, clients: Ids) -> Vector:
-    weights, attackers = round.population.weights[clients], round.population.attackers
+    return drop_poisoners(round.population.weights[clients], round.population.attackers, clients, round.number)
+
+
+def drop_poisoners(weights: Vector, attackers: Attackers | None, clients: Ids, round: int) -> Vector:
+    """Return the clients' weights, with 0 for those that poison their batches in this round."""
     if attackers is None or not attackers.poison_batches:
         return weights
     # An attack acts on the parameters alone. The statistics of poisoned batches would get past every robust rule.
-    return weights * ~attackers.mark(clients, round.number)
+    return weights * ~attackers.mark(clients, round)

@@ -1,6 +1,8 @@
 """Right results, or a warning, where two features meet."""
 
 import logging
+from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -52,6 +54,17 @@ def test_seen_rows_include_those_of_absent_clients(run):
     assert read_model(run(world | {"strategy": {"name": "median", "over": "seen"}})) == 2 + (2 + 6) / 2
 
 
+def test_a_client_takes_its_row_of_a_rules_state_to_its_cluster(run):
+    path = Path(__file__).parents[2] / "examples" / "fedamp" / "fedamp.py"
+    # Without mixing, each client continues its own model.
+    rule = {"name": f"{path}:FedAMP", "alpha": 1e-12, "lam": 0}
+    world = place_clients([[1.0, 2.0], [-9.0, 5.0], [1.0, 3.0]], 0.5) | {"rounds": 3}
+    strategies = rule, {"name": "clustered", "clusters": 2, "after": 1, "inner": rule}
+    alone, clustered = (run(world | {"strategy": one}).rounds.query("metric == 'train_loss'") for one in strategies)
+    assert len(alone) == 3
+    np.testing.assert_allclose(clustered["value"], alone["value"], rtol=1e-6)
+
+
 def normed():
     return nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3))
 
@@ -61,7 +74,9 @@ def read_variance(run):
         return arrays["0.running_var"]
 
 
-def test_poisoned_batches_stay_out_of_the_buffers(run):
+@pytest.mark.parametrize("strategy", [{"name": "fedavg"}, {"name": "stock", "flower": "FedMedian"}])
+def test_poisoned_batches_stay_out_of_the_buffers(run, strategy):
+    run = partial(run, strategy=strategy, engine__nodes=3)
     attacked = read_variance(run({"attack": {"kind": "backdoor", "clients": [1], "value": 50.0}}, model=normed))
     honest = read_variance(run({"participation": {"kind": "schedule", "cohorts": [[0, 2]]}}, model=normed))
     np.testing.assert_array_equal(attacked, honest)

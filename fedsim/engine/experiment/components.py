@@ -554,7 +554,9 @@ class Experiment:
         scenario, population, trainer = self.scenario, self.population, self.trainer
         config, nodes, participation = scenario.strategy, self.num_nodes, environment.get_participants
         if isinstance(config, StockFlowerStrategy):
-            return FlowerBuiltinStrategy(config, trainer.layout, participation, scenario.seed, self.lora_adapters)
+            return FlowerBuiltinStrategy(
+                config, trainer.layout, participation, scenario.seed, self.lora_adapters, population.attackers
+            )
         create_strategy = partial(
             RuleStrategy,
             num_nodes=nodes,
