@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -23,7 +24,7 @@ import numpy as np
 from safetensors.numpy import save as to_safetensors
 
 from fedsim.core import Population, ScenarioError
-from fedsim.core.config.input_files import resolve_path
+from fedsim.core.config.input_files import iterate_input_files, resolve_path
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.errors import NoCheckpointError
 from fedsim.core.file_formats import KEY, VersionedFormat
@@ -34,7 +35,7 @@ from fedsim.flower.roster import Roster
 from fedsim.metrics import new_run_id
 from fedsim.participation.schedules.file import SCHEDULE_FORMAT, write_npz_atomically
 from fedsim.participation.simulator import pack_cohort_bits
-from fedsim.scenario import Scenario, scenario_hash, to_mapping
+from fedsim.scenario import Scenario, find_parent_container, scenario_hash, to_mapping
 from fedsim.scenario.plugins import find_plugins
 from fedsim.server.base import ServerState
 from fedsim.system.files import atomic_write, check_path_is_valid, remove_temporary_files, reporting_disk_errors
@@ -171,7 +172,15 @@ class Deployment:
         for file in set(self._state_file.parent.glob("update-*.npz")) - current:
             file.unlink()
         write_npz_atomically(self.path / PARAMS_FILE, self._model.to_arrays(state.params))
-        rule = dict(self.settings["scenario"]["strategy"])
+        sections = deepcopy(self.settings["scenario"])
+        # A relative path would start at this folder in replay.yaml.
+        for key in {
+            file.key for file in iterate_input_files({"strategy": self.scenario.strategy}, self.scenario.folder)
+        }:
+            section, name = find_parent_container(sections, key)
+            if ".py:" in str(section[name]):
+                section[name] = str(resolve_path(section[name], self.scenario.folder).absolute())
+        rule = sections["strategy"]
         known = self.population.probabilities if self.scenario.strategy.needs_probabilities() else None
         if known is not None and rule.get("probabilities") == "known":
             rule["probabilities"] = known.tolist()

@@ -11,18 +11,21 @@ from flwr.app import Array, ArrayRecord, ConfigRecord
 import fedsim
 from fedsim.cli import main
 from fedsim.core.errors import LockedError, NoCheckpointError, ScenarioError
+from fedsim.store.database import Store
 from tests.flower.superlink import CENTERS, SIZES, SuperLink, deploy, descend, read_cohorts, read_column, read_files
+from tests.service.conftest import listening
 
 COHORTS = [[0, 1], [1, 2], [], [0], [0, 1, 2], [2]]
 WEIGHTED = {"probabilities": [0.5, 0.4, 0.7], "participation": {"kind": "full"}}
 RULES = [
-    ("fedavg", {"server_optimizer": {"kind": "adam"}}),
+    ("fedavg", {"server_optimizer": {"kind": "adam"}, "server_weight_decay": 1e-5}),
     ("fedvarp", {}),
     ("fedau", {}),
     ("fedstale", WEIGHTED),
     ("fedstale", {"probabilities": 0.8, "beta": "auto", "seed": 3}),
     ("fedstale", {"probabilities": "estimated", "beta": "per_client"}),
     ("mifa", {}),
+    ("./rule.py:Mine", {}),
     ("median", {}),
     ("median", {"over": "stored"}),
 ]
@@ -40,7 +43,9 @@ def out(tmp_path):
 
 
 @pytest.mark.parametrize(("rule", "options"), RULES)
-def test_resumed_deployment_equals_an_unbroken_one_and_its_replay(rule, options, out, tmp_path):
+def test_resumed_deployment_equals_an_unbroken_one_and_its_replay(rule, options, out, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "rule.py").write_text("from fedsim.strategies.fedau import FedAU\nclass Mine(FedAU): ...\n")
     follow_cohorts(out, 3, rule, **options)
     x = follow_cohorts(out, 6, rule, first=4, **options)
     assert np.array_equal(x, follow_cohorts(None, 6, rule, **options))
@@ -172,3 +177,12 @@ def test_participation_describes_the_record(out, tmp_path):
     assert main(["participation", str(out), "--rounds", "4", "--out", str(tmp_path / "plots")]) == 0
     assert json.loads((tmp_path / "plots" / "participation.json").read_text())["frequencies"] == [0.5, 0.5, 0.25]
     assert main(["participation", str(out / "params.npz")]) == 2
+
+
+@pytest.mark.slow
+def test_service_gets_a_resumed_deployment_as_one_run(out, tmp_path):
+    with Store(tmp_path / "lab.db") as store, listening(store) as address:
+        follow_cohorts(out, 3, metrics={"service": address})
+        follow_cohorts(out, 6, first=4, metrics={"service": address})
+        assert [run.status for run in store.runs()] == ["completed"]
+        assert [value for _, _, name, value in store.values() if name == "cohort_size"] == list(map(len, COHORTS))
