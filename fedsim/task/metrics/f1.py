@@ -30,7 +30,7 @@ class F1(TaskMetric):
     - With the loss `cross_entropy`, it is the mean F1 over the classes (macro F1), even with only two classes. Classes
       that never occur and are never predicted are left out.
     - With binary cross-entropy (`bce`), it is the F1 of the positive class, averaged over the model's outputs. An
-      output without actual or predicted positives scores 0.
+      output without actual or predicted positives scores 0. One whose targets are all unknown is left out.
     - For masks, the pixels of all images are pooled for each class or channel.
 
     The two values differ for binary classification. To compare the two losses, use the metric `f1_binary` or
@@ -48,8 +48,8 @@ class F1(TaskMetric):
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Count each label's true positives, predicted positives and actual positives in a batch, for the F1 score.
 
-        Return the three arrays of counts, followed by a flag for the kind of model output: 1 for one score per class,
-        and 0 for binary logits.
+        Return the three arrays of counts, followed by whether to leave out a label without positives: 1 for class
+        scores and for binary outputs without a known target, and otherwise 0.
         """
         import torch
 
@@ -62,13 +62,20 @@ class F1(TaskMetric):
             )
         is_predicted = ((predicted > 0) & (y != IGNORE_INDEX)).reshape(len(y), -1)
         is_actual = is_positive(y).reshape(len(y), -1)
-        return to_float_arrays((is_predicted & is_actual).sum(0), is_predicted.sum(0), is_actual.sum(0), 0)
+        is_unknown = (y == IGNORE_INDEX).reshape(len(y), -1).all(0)
+        skip_empty = is_unknown if is_unknown.any() else 0
+        return to_float_arrays((is_predicted & is_actual).sum(0), is_predicted.sum(0), is_actual.sum(0), skip_empty)
+
+    def add(self, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
+        """Add the counts. A label can be left out only if both sides allow it."""
+        totals = super().add(one, other)
+        return (*totals[:3], *map(np.minimum, one[3:4], other[3:4]), *totals[4:])
 
     def value(self, totals: BatchStatistics) -> float:
         """Return the mean F1 score over the labels, given the counts of all batches."""
-        correct, predicted, actual, classes = totals
+        correct, predicted, actual, skip_empty = totals
         scores = 2 * correct / np.maximum(predicted + actual, 1)
-        scores = scores[(predicted + actual > 0) | (classes == 0)]
+        scores = scores[(predicted + actual > 0) | (skip_empty == 0)]
         return float(scores.mean()) if len(scores) else nan
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core import ScenarioError
 from fedsim.task.loss import OutputKind
-from fedsim.task.metric import BatchStatistics, TaskMetric
+from fedsim.task.metric import BatchStatistics, TaskMetric, are_outputs_class_scores
 from fedsim.task.metrics.f1 import count_positives_by_class
 
 if TYPE_CHECKING:
@@ -29,7 +29,8 @@ class F1Binary(TaskMetric):
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Count the true positives, predicted positives and actual positives of class 1 in binary classification."""
-        *counts, by_class = count_positives_by_class(output, y)
+        *counts, _ = count_positives_by_class(output, y)
+        by_class = are_outputs_class_scores(output, y) or y.numel() == len(y)
         if not by_class or len(counts[0]) != 2:
             got = f"{len(counts[0])} {'classes' if by_class else 'binary outputs'}"
             raise ScenarioError(f"task.metrics: f1_binary needs two classes, but the model has {got}; use f1_macro")
