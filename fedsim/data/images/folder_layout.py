@@ -8,7 +8,7 @@ import re
 import unicodedata
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import compress
 from pathlib import Path
@@ -42,6 +42,15 @@ class ImageListing:
         return ImageListing(
             [*compress(self.names, chosen)], [*compress(self.labels, chosen)], [*compress(self.owners, chosen)]
         )
+
+    def use_val_as_test(self) -> ImageListing:
+        """Return the listing with `val` as the test split of each domain that has no other."""
+        if not self.splits:
+            return self
+        pairs = list(zip(self.owners, self.splits, strict=True))
+        tested = {owner for owner, split in pairs if split == "test"}
+        splits = ["test" if split == "val" and owner not in tested else split for owner, split in pairs]
+        return replace(self, splits=splits)
 
     def describe_layout(self) -> str:
         """Return how the folders were read, for an error message."""
@@ -93,13 +102,13 @@ def _name_split(folder: str) -> str | None:
 
 def separate_splits(main: ImageListing, given_test: ImageListing | None = None) -> list[ImageListing]:
     """Return the training images and any test images, given the listings of `path` and `test_path`."""
-    source = given_test or main
-    split = next((name for name in ("test", "val") if name in source.splits), None)
-    test = given_test if split is None else source.select(split)
+    source = (given_test or main).use_val_as_test()
+    test = source.select("test") if "test" in source.splits else given_test
     train = main.select("train") if main.splits else main
     if not train.names:
         raise ScenarioError("data.path: the domains have only test folders; add the folders domain/train/class")
-    if unused := set(main.splits) - {"train", None if given_test else split}:
+    unused = set(main.splits) - {"train"} if given_test else set(source.splits) & {"val"}
+    if unused:
         log.warning("data.path: the domains' %s folders are not used", " and ".join(sorted(unused)))
     return [train] if test is None else [train, test]
 
