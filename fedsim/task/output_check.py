@@ -63,6 +63,9 @@ def _explain_misread_outputs(scorer: Scorer, output: Tensor, y: Tensor) -> str |
     if fits_elementwise(output.shape, y.shape):
         if classes < 2 or (classes == 2 and isinstance(loss, DiceLoss)):
             return None
+        if classes > 2 and scorer.reads_masks:
+            advice = "store binary masks as 0 and 1, return one output per class, or set task.ignore_index"
+            return f"the labels go up to {classes - 1}, but the model has one output per pixel; {advice}"
         other = "bce" if classes == 2 else "mse"
         return (
             f"there are {classes} classes, but one output per target; return one per class, or set `task.loss: {other}`"

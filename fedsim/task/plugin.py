@@ -272,6 +272,8 @@ def _require_one_value_per_example(plugin_ref: PluginRef, result: Any, count: in
     if not isinstance(result, torch.Tensor) or result.shape != (count,):
         got = f"a tensor of shape {tuple(result.shape)}" if isinstance(result, torch.Tensor) else type(result).__name__
         text = f"must return one value per example, shape ({count},); got {got}"
+        if getattr(result, "shape", None) == ():
+            text += "; do not reduce over the batch. A loss that compares examples needs `couples_examples = True`"
         raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: {text}")
     return result
 

@@ -36,7 +36,7 @@ def find_class_axes(output: Sequence[int], y: Sequence[int], stated: ClassAxis |
     return [
         axis
         for axis, size in pixels.items()
-        if stated in (None, axis) and output[axis] > 1 and _squeeze(size) == _squeeze(y[1:])
+        if stated in (None, axis) and output[axis] > 1 and _squeeze(size) in (_squeeze(y[1:]), [prod(y[1:])])
     ]
 
 

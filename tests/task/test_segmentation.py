@@ -94,8 +94,12 @@ def test_flat_masks_get_a_warning_if_the_images_move():
     ("y", "keys", "pattern"),
     [
         (with_border(LABELS), {"model__channels": 3}, r"255.*task\.ignore_index.*task\.loss"),
+        (BINARY * 255, {"model__channels": 1}, "divide them by 255"),
+        (BINARY * 255, {"model__channels": 1, "task__loss": "dice"}, "255.*0 and 1"),
+        (LABELS - 1, {"task__loss": "cross_entropy"}, r"-1.*task\.ignore_index"),
+        (np.where(BINARY, 1, np.nan), {}, r"got nan in row 0.*task\.ignore_index"),
         (LABELS, {"task__class_axis": -1}, r"task\.class_axis"),
-        (LABELS, {"task__loss": "dice", "model__channels": 1}, "3 classes"),
+        (LABELS, {"task__loss": "dice", "model__channels": 1}, "up to 2"),
         (LABELS, {"task__loss": "token_cross_entropy"}, r"task\.loss: cross_entropy"),
         (BINARY, {"task": {"loss": "dice", "metrics": ["top_2"]}}, r"task\.metrics\.0"),
         (BINARY[..., ::2, ::2], {"client__augment": ["crop"]}, r"client\.augment"),
@@ -107,3 +111,15 @@ def test_flat_masks_get_a_warning_if_the_images_move():
 def test_refusals_name_the_cause(y, keys, pattern):
     with pytest.raises(ScenarioError, match=pattern):
         build(IMAGES, y, **keys)
+
+
+def flattened(axis: int = 2):
+    return torch.nn.Sequential(torch.nn.Conv2d(3, 3, 1), torch.nn.Flatten(axis))
+
+
+@pytest.mark.parametrize("loss", [None, "dice"])
+def test_class_scores_may_have_flat_pixels(loss, tmp_path):
+    flat, square = (
+        train(tmp_path, IMAGES, LABELS, model={"name": flattened, "axis": axis}, task__loss=loss) for axis in (2, 3)
+    )
+    assert flat.final == square.final

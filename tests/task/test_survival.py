@@ -6,9 +6,10 @@ import torch
 from torch import nn
 
 from fedsim.core import ScenarioError
+from fedsim.plugins.errors import PluginError
 from fedsim.task.losses.cox import Cox
 from fedsim.task.metrics.c_index import CIndex
-from tests.task.helpers import ROWS, build, train
+from tests.task.helpers import ROWS, build, find_warnings, train
 
 TARGETS = np.c_[ROWS[:, 4] < 0.5, np.ceil(20 * np.exp(0.3 * ROWS[:, 3] - ROWS[:, 0]))]
 
@@ -87,6 +88,7 @@ DP_SGD = {"kind": "dp_sgd", "clip": 1.0, "noise": 1.0}
 @pytest.mark.parametrize(
     ("y", "keys", "pattern"),
     [
+        (TARGETS, {"data__partition": {"kind": "shards"}}, r"data\.partition.*2 whole numbers"),
         (TARGETS, {"task__loss": pairwise}, r"task\.loss.*couples_examples"),
         (TARGETS, {"task__loss": "cox", "privacy": DP_SGD}, r"privacy\.kind.*cox"),
         (TARGETS, {"task__loss": declared, "privacy": DP_SGD}, r"privacy\.kind.*declared"),
@@ -101,3 +103,20 @@ DP_SGD = {"kind": "dp_sgd", "clip": 1.0, "noise": 1.0}
 def test_refusals_name_the_cause(y, keys, pattern):
     with pytest.raises(ScenarioError, match=pattern):
         build(ROWS, y, model__name=one_risk, **keys)
+
+
+def test_batches_of_one_get_a_warning():
+    assert list(find_warnings(ROWS, TARGETS, task__loss="cox", client__batch_size=1)) == ["client.batch_size"]
+
+
+def test_a_scalar_loss_is_told_how_to_declare_itself():
+    def scalar(output, y):
+        return declared(output, y)
+
+    def coupled(output, y):
+        return declared(output, y)
+
+    coupled.couples_examples = True
+    with pytest.raises(PluginError, match="couples_examples"):
+        build(ROWS, TARGETS, task__loss=scalar)
+    assert build(ROWS, TARGETS, task__loss=coupled).task_choice.describe().startswith("task: custom")

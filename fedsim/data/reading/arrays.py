@@ -86,8 +86,10 @@ def partition_arrays(
     )
     if isinstance(partition, PooledDataPartition) and partition.needs_class_labels and not targets.has_single_labels:
         kind = TargetSpec(y.shape[1:], targets.num_classes, input_shape=x.shape[1:]).kind
+        found = f"sequences of {y[0].size} whole numbers" if kind == "tokens" and x.dtype.kind == "f" else kind
         raise ScenarioError(
-            f"data.partition.kind: {partition.kind} needs class labels, but the targets are {kind}; use iid or quantity"
+            f"data.partition.kind: {partition.kind} needs class labels, but the targets are {found}; "
+            "use iid or quantity"
         )
 
     train = np.arange(len(y))

@@ -30,6 +30,8 @@ def explain_doubtful_targets(data: Partitioned, *, check_gaps: bool = True) -> s
         return f"the targets look like (event, time), with times up to {values[-1]:g}; if so, set `task.loss: cox`"
     if targets.is_regression:
         return None if targets.has_masked_targets else _doubt_numbers(values, are_masks=bool(targets.pixel_axes))
+    if targets.pixel_axes and values.tolist() == [0, 255]:
+        return "the masks hold only 0 and 255, which makes 256 classes; for binary masks, divide them by 255"
     if len(values) > 1 and values[-1] > 2 * values[-2] + 2:
         advice = f"if it means unknown, set `task.ignore_index: {values[-1]}`"
         return f"the labels jump from {values[-2]} to {values[-1]}; {advice}, and otherwise number them without gaps"

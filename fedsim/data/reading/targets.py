@@ -220,6 +220,20 @@ def require_binary_targets(data: Partitioned) -> None:
             )
 
 
+def reject_negative_labels(data: Partitioned) -> None:
+    """Raise ScenarioError if only a negative value keeps the targets from being classes."""
+    parts = list_target_arrays(data)
+    if data.num_classes or not all(map(_are_whole_numbers, parts)):
+        return
+    for part in parts:
+        negative = part[(part < 0) & (part != IGNORE_INDEX)]
+        if len(negative):
+            raise ScenarioError(
+                f"task.loss: needs class labels from 0, but a target is {negative[0]:g}; renumber the labels, "
+                "choose another loss, or set task.ignore_index if this value means unknown"
+            )
+
+
 def require_survival_targets(data: Partitioned, key: str) -> None:
     """Raise ScenarioError, which names `key`, unless the targets are (event, time) and training has an event."""
     needed = f"{key}: survival needs the two columns (event, time) as targets"
@@ -247,10 +261,14 @@ def _require_finite_targets(source: str, name: str, y: Array) -> None:
     if y.dtype.kind != "f":
         return
     with np.errstate(over="ignore"):  # A number that is too large for float32 becomes infinite.
-        broken = ~np.isfinite(y.astype(np.float32)).reshape(len(y), -1).all(axis=1)
+        is_finite = np.isfinite(y.astype(np.float32))
+    broken = ~is_finite.reshape(len(y), -1).all(axis=1)
     if broken.any():
         row = int(np.flatnonzero(broken)[0])
-        raise ScenarioError(f"data.path: {source}: {describe_invalid_target(name, row, y[row])}")
+        text = describe_invalid_target(name, row, y[row][~is_finite[row]][0])
+        if np.isnan(y[row]).any():
+            text += "; for an unknown label, write -1 and set `task.ignore_index: -1`"
+        raise ScenarioError(f"data.path: {source}: {text}")
 
 
 def describe_invalid_target(name: str, row: int, value: object) -> str:

@@ -24,6 +24,7 @@ from fedsim.data.reading.targets import (
     convert_labels_to_regression_targets,
     map_targets,
     mask_ignored_targets,
+    reject_negative_labels,
     require_binary_targets,
     require_survival_targets,
 )
@@ -56,6 +57,8 @@ def convert_targets_for_task(scenario: Scenario, data: Partitioned) -> Partition
     loss = task.loss or choose_default_loss(TargetSpec.from_data(data))
     if loss.model_output_kind in ("numbers", "risk"):
         data = convert_labels_to_regression_targets(data)
+    if loss.model_output_kind == "classes" and not loss.is_custom:
+        reject_negative_labels(data)
     if loss.model_output_kind == "yes or no" or isinstance(loss, DiceLoss):
         require_binary_targets(data)
     if loss.model_output_kind == "risk":
@@ -230,8 +233,10 @@ class TaskChoice:
         targets, kind = self._targets, self.loss.model_output_kind
         if kind == "risk" or any(metric.supported_output_kinds == ("risk",) for metric in self.task.metrics or ()):
             return "survival"
+        if self._notes:
+            return "custom"
         if targets.is_regression and kind in ("numbers", "any"):
-            return "custom" if self._notes else "regression"
+            return "regression"
         if self._scorer.reads_masks:
             return "segmentation"
         if not targets.shape:
@@ -243,6 +248,8 @@ class TaskChoice:
         """Yield (scenario key, warning) for each doubtful reading."""
         task, targets = self.task, self._targets
         yield from self._notes
+        if self.loss.couples_examples and self.scenario.client.batch_size == 1:
+            yield "client.batch_size", f"is 1, so the loss {self.loss.kind} has no examples to compare; raise it"
         if self._given.loss is None and (doubt := self._find_doubt()):
             yield "task.loss", f"{self.loss.kind} is a guess: {doubt}"
         output = self.run_model(self.loss) if self._scorer.reads_masks and task.class_axis is None else None
