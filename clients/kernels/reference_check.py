@@ -197,7 +197,7 @@ class KernelCorrectnessCheck:
             allowed = _TOLERANCE * _compute_total_tensor_norm([wanted]) + 2 * _compute_total_tensor_norm([noise])
             allowed += _ROUNDING * (_compute_total_tensor_norm([weight]) + update_norm)
             if not _compute_total_tensor_norm([got - wanted]) <= allowed:  # NaN is a difference too.
-                return name
+                return str(name)
         return None
 
 

@@ -110,6 +110,7 @@ def test_flwr_run_in_flowers_simulation_gives_the_serial_results(machine: Machin
     (Path(machine.net.environment["FLWR_HOME"]) / "config.toml").unlink()  # Flower writes its own, with two SuperNodes
     _superlink(machine, "--simulation")
     summary = _summary(_run(machine, "local", SCENARIO, tmp_path), tmp_path, machine.net)
+    assert summary["engine"].pop("hardware")
     assert summary["engine"] == {**serial["engine"], "kind": "flower"}
     assert summary["params_sha256"] == serial["params_sha256"]
 

@@ -344,7 +344,7 @@ def test_manual_example_trains_and_reloads_model(tmp_path: Path, monkeypatch: py
 
 def test_wrong_output_shape_is_reported_with_source_line(tmp_path: Path) -> None:
     (tmp_path / "net.py").write_text(NET.replace("self.out(self.drop", "(self.drop"))
-    with pytest.raises(ScenarioError, match=r"net.py:14\b.*\(4, 8\)"):
+    with pytest.raises(ScenarioError, match=r"net.py:14\b.*\(2, 8\)"):
         fedsim.run({**SCENARIO, "model": {"name": str(tmp_path / "net.py:Net")}}, out=tmp_path / "run")
 
 

@@ -11,9 +11,10 @@ from flwr.app import ConfigRecord, Message, RecordDict
 from fedsim.backends import flower_arrays, flower_records
 from fedsim.backends.grid import NodeGrid
 from fedsim.clients.kernels import LaneResult
+from fedsim.clients.kernels.kernel_selection import KernelChoice
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
-from fedsim.core import ClientHooks, Cohort, Layout, Population, Rule
+from fedsim.core import ClientHooks, Cohort, Layout, LocalTrainingConfig, Population, Rule
 from fedsim.server.base import RoundResult
 from fedsim.server.strategy import RuleStrategy
 
@@ -27,6 +28,8 @@ class ScriptedTrainer:
     """
 
     resumes_data_order_across_rounds = False
+    work = LocalTrainingConfig(local_steps=2, lr=0.1)
+    kernel_choice = KernelChoice("scripted", 1, "")
 
     def __init__(self, deltas: Deltas, size: int) -> None:
         self.deltas = deltas

@@ -268,8 +268,9 @@ def vary_options(config: Any) -> Iterator[tuple[str, Any]]:
 
 def find_unused_options(forms: Iterable[Rule]) -> set[str]:
     """Return the numeric options that move the result of none of these forms of a rule."""
-    options, alive = set(), set()
-    for rule in forms:
+    options, alive, forms = set(), set(), list(forms)
+    # `cutoff` acts only on estimated probabilities.
+    for rule in forms + [replace(rule, probabilities="estimated") for rule in forms if hasattr(rule, "probabilities")]:
         reference, _, _ = run_scripted(rule, build_population(), COHORTS, noise, size=D)
         for name, other in vary_options(rule):
             options.add(name)
@@ -302,7 +303,7 @@ class Careless(FedAvg):
 
 
 def test_unused_option_is_detected() -> None:
-    assert find_unused_options([Careless()]) - INACTIVE_OPTIONS == {"trim"}
+    assert find_unused_options([Careless(normalise="inverse_probability")]) - INACTIVE_OPTIONS == {"trim"}
 
 
 # --- exact enumeration of all 2^N cohorts: nothing sampled --------------------------------------------------------
