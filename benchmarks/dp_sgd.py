@@ -4,16 +4,20 @@
     python -m benchmarks.dp_sgd
 
 Both train the same module on Poisson batches of the same tensors, with clipping, noise and SGD. Opacus runs in its
-default mode (`hooks`) and with ghost clipping. The memory is the peak of PyTorch's allocations during training.
+default mode (`hooks`) and with ghost clipping. The memory includes the model and whatever a warm-up leaves allocated,
+but not the dataset.
 """
 
 from __future__ import annotations
 
 import argparse
+import gc
 import tempfile
 import time
+import tracemalloc
 import warnings
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from itertools import accumulate, product
 from pathlib import Path
@@ -24,6 +28,7 @@ import torch
 from benchmarks.report import publish, table
 from fedsim.clients.node import Node
 from fedsim.core import Task
+from fedsim.data import Partitioned
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.scenario import from_dict
 
@@ -50,6 +55,8 @@ def build(folder: Path, model: dict[str, object], batch_size: int, steps: int) -
 
 def prepare_fedsim(experiment: Experiment) -> Callable[[], object]:
     """Return a function that trains the client through the whole client pipeline."""
+    # A copy builds its own trainer, whose kernel has allocated nothing yet.
+    experiment = replace(experiment)
     node = Node(0, experiment.trainer, hooks=experiment.hook_list)
     task = Task(1, experiment.trainer.create_initial_model(), np.array([0]), {})
 
@@ -65,8 +72,10 @@ def prepare_opacus(mode: str, experiment: Experiment) -> Callable[[], object]:
     from opacus import PrivacyEngine
 
     work, module = experiment.scenario.client, experiment.trainer.create_module()
-    rows = experiment.data.rows(np.array([0]), np.arange(EXAMPLES)[None])
-    x, y = torch.tensor(rows.x[0]), torch.tensor(rows.y[0])
+    assert isinstance(experiment.data, Partitioned)
+    # A copy of the dataset would count as Opacus's memory.
+    x = torch.from_numpy(experiment.data.x)
+    y = torch.from_numpy(experiment.data.y)
     criterion = torch.nn.CrossEntropyLoss()
     module, optimizer, *rest = PrivacyEngine(accountant="rdp").make_private(
         module=module,
@@ -90,12 +99,31 @@ def prepare_opacus(mode: str, experiment: Experiment) -> Callable[[], object]:
     return train
 
 
-def measure_peak_bytes(train: Callable[[], object]) -> int:
-    """Return the most bytes that PyTorch holds at once, beyond what it held before."""
+def measure_peak_bytes(prepare: Callable[[], Callable[[], object]]) -> int:
+    """Return the peak of a second training, including what `prepare` and the first one keep.
+
+    The profiler sees PyTorch's allocations, and tracemalloc sees Python's and NumPy's, which include the native
+    kernel's. The two peaks need not coincide, so their sum is an upper bound. Train once before this call, so that
+    lazy imports do not count.
+    """
+    # Freeing an earlier measurement's tensors during this one would lower the count.
+    gc.collect()
     with torch.profiler.profile(profile_memory=True) as profile:
-        train()
-    events = [event for event in profile.profiler.kineto_results.events() if event.name() == "[memory]"]
-    return int(max(accumulate(event.nbytes() for event in sorted(events, key=lambda event: event.start_ns()))))
+        tracemalloc.start()
+        try:
+            train = prepare()
+            train()
+            tracemalloc.reset_peak()
+            with torch.profiler.record_function("measured"):
+                train()
+            traced_peak = tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+    events = [event for event in profile.profiler.kineto_results.events() if event.name() in ("[memory]", "measured")]
+    events.sort(key=lambda event: event.start_ns())
+    held = list(accumulate(event.nbytes() for event in events))
+    start = [event.name() for event in events].index("measured")
+    return traced_peak + int(max(held[start:]))
 
 
 def main() -> None:
@@ -121,7 +149,8 @@ def main() -> None:
                 train()
                 seconds.append(time.process_time() - start)
             step_ms = 1e3 * np.median(seconds[1:]) / steps
-            rows[-1].append(f"{step_ms:.1f} ms, {measure_peak_bytes(train) / 1e6:.1f} MB")
+            peak = measure_peak_bytes(partial(prepare, experiment))
+            rows[-1].append(f"{step_ms:.1f} ms, {peak / 1e6:.1f} MB")
     publish("DP-SGD", table(["Model", "Batch", *contestants], rows), options.save)
 
 
