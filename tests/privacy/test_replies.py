@@ -6,7 +6,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
 from tests.combinations.cases import change, validate
@@ -111,11 +110,15 @@ def test_dittos_model_has_no_influence_on_later_updates(run, client):
     assert all(np.isfinite(array).all() for array in diverging.arrays.values())
 
 
-def test_labels_may_not_choose_the_cohorts():
-    scenario = change(DIGITS, {"participation.probabilities": {"law": "label_dirichlet"}})
-    with pytest.raises(ScenarioError, match=r"participation\.probabilities.*privacy\.delta"):
-        from_dict(scenario | private("local"))
-    from_dict(scenario | private("local", delta=None))
+@pytest.mark.parametrize("kind", ["dp_sgd", "local", "central"])
+def test_probabilities_from_labels_warn_and_are_not_covered(run, kind):
+    key = "participation.probabilities"
+    scenario = change(DIGITS, {key: {"law": "label_dirichlet", "mean": 0.8}, "rounds": 1})
+    assert key in str(validate(scenario | private(kind))[1])
+    assert not validate(scenario | private(kind, delta=None))[1]
+    privacy = run(scenario, private(kind)).summary["privacy"]
+    assert privacy["not_covered"] == [key]
+    assert privacy["epsilon"] > 0
 
 
 @pytest.mark.parametrize(

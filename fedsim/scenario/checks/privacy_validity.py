@@ -85,14 +85,6 @@ def check_epsilon_is_valid(sections: Mapping[str, Any], *, per_strategy: bool = 
         for path, reason in find_invalid_parts(sections, privacy.kind):
             if path[0] == "strategy" or not per_strategy:
                 yield path, f"{reason}; {WITHOUT_DELTA}"
-        if not per_strategy and not is_loading_saved_scenario():
-            for path in _find_probabilities_from_labels(sections.get("participation")):
-                text = "label_dirichlet lets a client's labels decide when it replies, which the noise does not hide"
-                yield path, f"{text}; use another law or a list of probabilities; {WITHOUT_DELTA}"
-
-
-def _find_probabilities_from_labels(participation: Any) -> Iterator[Key]:
-    return (path for path, part in walk_configs(participation, ("participation",)) if isinstance(part, LabelDirichlet))
 
 
 def find_invalid_parts(sections: Mapping[str, Any], kind: str) -> ProblemIterator:
@@ -178,8 +170,9 @@ def list_uncovered_uses(scenario: Any) -> Iterator[tuple[str, str]]:
         yield "data.normalise", "computes each channel's mean and deviation from all clients' data"
     if getattr(scenario.data, "missing", None) == "impute":
         yield "data.missing", "fills empty cells with statistics of all clients' data"
-    for path in _find_probabilities_from_labels(scenario.participation):
-        yield ".".join(path), "chooses the cohorts from the clients' labels"
+    for path, part in walk_configs(scenario.participation, ("participation",)):
+        if isinstance(part, LabelDirichlet):
+            yield ".".join(path), "chooses the cohorts from the clients' labels"
     if scenario.stop is not None and scenario.stop.metric is not None:
         yield "stop.metric", "chooses the last round from a metric"
     if scenario.server.examples is not None:
