@@ -133,8 +133,13 @@ def format_comparison_as_csv(comparison: Comparison) -> str:
 def find_significantly_best_strategy(comparison: Comparison, measure: ComparisonMetric) -> str | None:
     """Return the strategy that is significantly better than all others by the paired t-test, or None.
 
-    Strategies without a finished run are ignored. The result is None if neither high nor low values are better.
+    Strategies without a finished run are ignored. The result is None if neither high nor low values are better,
+    and for epsilons with different neighbors or deltas.
     """
+    if measure.name.startswith("dp_epsilon"):
+        sections = [run.get_summary_section("privacy") for run in comparison._results.runs.runs]
+        if len({(privacy.get("neighbors"), privacy.get("delta")) for privacy in sections if privacy}) > 1:
+            return None
     values = {label: comparison.values(measure, label) for label in comparison.labels}
     means = {label: comparison.summaries[measure.name][label].interval.mean for label in comparison.labels}
     means = {label: mean for label, mean in means.items() if isfinite(mean)}

@@ -26,14 +26,19 @@ def describe_guarantee(privacy: Mapping[str, Any]) -> dict[str, str]:
 
 
 def describe_units_of_epsilon(sections: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return a table's note on what the epsilons of some runs mean, if any has one."""
-    meanings = dict.fromkeys(
-        f"{describe_guarantee(privacy)['privacy']} ({privacy['neighbors']})"
-        for privacy in sections
-        if {"epsilon", "kind", "unit", "delta", "neighbors"} <= privacy.keys()
-    )
+    """Return a table's notes on what the epsilons of some runs mean, if any has one."""
+    reported = [privacy for privacy in sections if {"epsilon", "kind", "unit", "delta", "neighbors"} <= privacy.keys()]
+    if not reported:
+        return []
+    meanings = dict.fromkeys(f"{rows['privacy']} ({rows['neighbors']})" for rows in map(describe_guarantee, reported))
     start = "Epsilon" if len(meanings) == 1 else "The epsilons have different meanings"
-    return [f"{start}: {'; '.join(meanings)}."] if meanings else []
+    notes = [f"{start}: {'; '.join(meanings)}."]
+    accountants = sorted({privacy.get("accountant", "rdp") for privacy in reported})
+    if len(accountants) > 1:
+        notes.append(f"The epsilons come from different accountants: {', '.join(accountants)}.")
+    if uncovered := dict.fromkeys(key for privacy in reported for key in privacy.get("not_covered", ())):
+        notes.append(f"Not covered by epsilon: {', '.join(uncovered)}.")
+    return notes
 
 
 def describe_epsilon_by_probability(privacy: Mapping[str, Any]) -> dict[str, str]:

@@ -33,6 +33,17 @@ def test_comparisons_show_epsilon_after_their_other_columns(tmp_path, monkeypatc
     assert files[-1].startswith(Path("open/table.md").read_text().splitlines()[0])
 
 
+@pytest.mark.full
+@pytest.mark.parametrize(("kind", "best"), [("local", [False, True]), ("central", [False, False])])
+def test_only_comparable_epsilons_have_a_best(tmp_path, monkeypatch, kind, best):
+    monkeypatch.chdir(tmp_path)
+    entries = ["fedavg", {"name": "noisier"} | private(kind, noise=8.0)]
+    keys = private("local") | {"rounds": 1, "participation": "full", "compare": entries}
+    Path("s.yaml").write_text(yaml.safe_dump(change(DIGITS, keys)))
+    assert main(["compare", "s.yaml", "--seeds", "2", "--parallel", "1", "--out", "study"]) == 0
+    assert list(pd.read_csv("study/table.csv")["dp_epsilon_best"]) == best
+
+
 def test_a_table_appends_epsilon_without_ranking_it(run):
     plain, protected = run(DIGITS, {"rounds": 1}), run(DIGITS, private("local") | {"rounds": 1, "name": "private"})
     table = fedsim.table(["run0", "run1"], rows=["name"], columns=[], rank=True, percent=True)
@@ -41,6 +52,16 @@ def test_a_table_appends_epsilon_without_ranking_it(run):
     assert table["test_accuracy", "mean"]["trace"] == 100 * plain.summary["final"]["test_accuracy"]
     assert sorted(table["rank", "mean"]) == [1, 2]
     assert "1e-05" in str(table.attrs["notes"])
+
+
+def test_a_table_notes_mixed_accountants_and_what_is_not_covered(run):
+    run(DIGITS, private("local") | {"rounds": 1})
+    keys = {"rounds": 1, "name": "tight", "participation.probabilities": {"law": "label_dirichlet", "mean": 0.8}}
+    run(DIGITS, private("local", accountant="pld") | keys)
+    alone, both = (fedsim.table(runs, rows=["name"], columns=[]) for runs in (["run0"], ["run0", "run1"]))
+    for text in ("pld, rdp", "participation.probabilities"):
+        assert text in str(both.attrs["notes"])
+        assert text not in str(alone.attrs["notes"])
 
 
 @pytest.mark.full
