@@ -1,54 +1,30 @@
-"""Train clients one at a time with the native library, at the highest of its three levels that a method allows.
-
-1. SGD on the cross-entropy runs in the library, from the dataset to the trained weights.
-2. Other optimizers and clipping get each gradient from the library.
-3. Other losses and step hooks run in PyTorch, between the library's forward and backward pass.
-"""
+"""Train a lane's clients one after the other with the native library."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
 from contextlib import nullcontext
-from dataclasses import dataclass, replace
-from functools import cached_property, partial
-from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.clients.augment import TrainingImageAugmenter
-from fedsim.clients.batches import Batches, draw_batches
+from fedsim.clients.batches import draw_batches
 from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.native.arrays import LINE, Floats, as_floats, round_up
-from fedsim.clients.kernels.native.built_in_model import BuiltInModel
-from fedsim.clients.kernels.native.examples import Batch, Dataset, Examples
-from fedsim.clients.kernels.native.model import HookedNetworks, NativeModel
-from fedsim.clients.kernels.native.network import BatchLoss, Network, Sgd
+from fedsim.clients.kernels.native.client import Client, Lane, Workspace
 from fedsim.clients.kernels.native.plan import NativePlan
-from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
-from fedsim.clients.kernels.sequential import derive_step_seed
 from fedsim.clients.kernels.stacked_parameters import (
-    StackedClientParameters,
-    find_unused_tensors,
     flatten_optimizer_state,
-    get_gradient_shift,
     unflatten_optimizer_state,
 )
-from fedsim.clients.kernels.step_hooks.callback import call_step_hook
 from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
-from fedsim.clients.kernels.step_hooks.runner import LaneHooks, open_step_hooks
-from fedsim.clients.kernels.step_hooks.step import Step
+from fedsim.clients.kernels.step_hooks.runner import open_step_hooks
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers
 from fedsim.models.modules.random_generators import CPU
-from fedsim.optimizers.adaptive_lr import AdaptiveLrScheduler
-
-Differentiate = Callable[[Floats], tuple[float, Floats]]
-"""Returns a step's loss and gradient at some weights."""
 
 
 class NativeKernel:
@@ -57,24 +33,10 @@ class NativeKernel:
     name = "native"
 
     def __init__(self, plan: NativePlan, runner: StepHookRunner, module_buffers: ModuleBuffers | None) -> None:
-        self.plan = plan
-        self.runner = runner
-        self.network = Network(plan.program)
-        self.dataset = Dataset.open(runner.data, runner.work.augment)
-        self.settings = OptimizerStepSettings.from_config(runner.work)
-        self.weights = plan.program.allocate_vector()
-        self.is_random = bool(plan.program.dropouts) or (runner.loss.is_custom and not plan.has_cross_entropy)
+        self._space = Workspace(plan, runner)
         self._module_buffers = module_buffers
         self._deltas = data_loading.PerClientScratchMatrix(runner.layout.size, CPU)
         self._slots = np.empty((0, 0), np.float32)
-
-    @cached_property
-    def gradient(self) -> Floats:
-        return self.plan.program.allocate_vector()
-
-    @cached_property
-    def _hooked_networks(self) -> HookedNetworks:
-        return HookedNetworks(self.plan, self.runner)
 
     def train(
         self,
@@ -84,29 +46,30 @@ class NativeKernel:
         optimizer_state: Floats | None = None,
         adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
     ) -> LaneResult:
-        runner, size, statistics = self.runner, self.runner.layout.size, self.plan.program.statistics
+        runner, statistics = self._space.runner, self._space.plan.program.statistics
+        size = runner.layout.size
         rounds = adjustments.get_rounds_for_rng_seed(round)
         counts = runner.source.example_counts[clients]
         batches = draw_batches(runner.work, runner.seed, rounds, clients, counts, adjustments.completed_rounds)
-        settings = self.settings.for_round(round, adjustments)
+        settings = self._space.settings.for_round(round, adjustments)
         deltas = self._deltas.get_rows(len(clients)).numpy()
         slots, earlier_steps = self._load_optimizer_state(len(clients), optimizer_state)
         losses, buffers = np.zeros(len(clients)), []
         # This traces the module, which the hooks' recorder would prevent.
-        networks = self._hooked_networks if adjustments.step_hooks else None
+        networks = self._space.hooked_networks if adjustments.step_hooks else None
         with (
-            random_generators.restoring_generators() if self.is_random else nullcontext(),
+            random_generators.restoring_generators() if self._space.is_random else nullcontext(),
             open_step_hooks(runner, adjustments, params, clients, round) as hooks,
         ):
-            lane = _Lane(clients, batches, settings, adjustments, slots, earlier_steps, hooks, networks)
+            lane = Lane(clients, batches, settings, adjustments, slots, earlier_steps, hooks, networks)
             for row in range(len(clients)):
                 model = as_floats(params if params.ndim == 1 else params[row])
                 if self._module_buffers is not None:
                     self._module_buffers.load(torch.tensor(model[size:]))
-                client = _Client(self, lane, row, model[:size], statistics.read())
+                client = Client(self._space, lane, row, model[:size], statistics.read())
                 losses[row] = client.train()
                 with np.errstate(all="ignore"):
-                    np.subtract(self.weights, client.start, out=deltas[row])
+                    np.subtract(self._space.weights, client.start, out=deltas[row])
                 if self._module_buffers is not None:
                     statistics.write(client.statistics)
                     buffers.append(self._module_buffers.read().numpy())
@@ -123,10 +86,12 @@ class NativeKernel:
         )
 
     def _load_optimizer_state(self, count: int, state: Floats | None) -> tuple[Floats, Tensor | None]:
-        size, vectors = self.runner.layout.size, self.settings.optimizer.num_state_vectors
+        size, vectors = self._space.runner.layout.size, self._space.settings.optimizer.num_state_vectors
         if len(self._slots) < count:
             width = round_up(vectors * size, LINE)
-            self._slots = self.plan.program.allocate_vector(count * width).reshape(count, width)[:, : vectors * size]
+            self._slots = self._space.plan.program.allocate_vector(count * width).reshape(count, width)[
+                :, : vectors * size
+            ]
         slots = self._slots[:count]
         if state is None or not vectors:
             slots.fill(0)
@@ -134,228 +99,3 @@ class NativeKernel:
         stored, steps = unflatten_optimizer_state(state, size, vectors)
         slots[:] = stored.reshape(count, -1)
         return slots, None if steps is None else torch.from_numpy(steps)
-
-
-@dataclass
-class _Lane:
-    """What the clients of one call share."""
-
-    clients: Ids
-    batches: Batches
-    settings: OptimizerStepSettings
-    adjustments: TrainingAdjustments
-    slots: Floats
-    earlier_steps: Tensor | None
-    hooks: LaneHooks | None
-    networks: HookedNetworks | None
-
-
-class _Client:
-    """One client's training in one round. It changes the kernel's weights, and `statistics`."""
-
-    def __init__(self, kernel: NativeKernel, lane: _Lane, row: int, start: Floats, statistics: Floats) -> None:
-        self.start = start
-        self.statistics = statistics
-        self._kernel = kernel
-        self._network = kernel.network
-        self._lane = lane
-        self._row = row
-        self._id = int(lane.clients[row])
-        self._sizes = lane.batches.batch_sizes.get_client_batch_sizes(row)
-        self._stride = lane.batches.positions.shape[2]
-        adjustments, runner = lane.adjustments, kernel.runner
-        self._derive_key = partial(derive_step_seed, runner.seed, lane.batches.round, self._id)
-        self._is_sgd = kernel.settings.is_heavy_ball and adjustments.mask is None and adjustments.adaptive_lr is None
-        self._augment = (
-            TrainingImageAugmenter(runner.work.augment, runner.seed, lane.batches.round)
-            if runner.work.augment
-            else None
-        )
-
-    def train(self) -> float:
-        """Take all local steps, and return the sum of their losses."""
-        kernel, lane, network = self._kernel, self._lane, self._network
-        np.copyto(kernel.weights, self.start)
-        if not self._sizes:
-            return 0.0
-        network.load(kernel.weights, self.statistics)
-        is_fused = self._is_sgd and lane.adjustments.on_step is None
-        if is_fused:
-            network.restrict(lane.settings.frozen, lane.settings.private)
-            network.use_optimizer(self._describe_sgd())
-        else:
-            network.restrict()
-        if lane.hooks is not None:
-            # Any hook but one on the loss may ask for a gradient.
-            if (
-                is_fused
-                and isinstance(self._model, BuiltInModel)
-                and not (lane.hooks.gradient_hooks or lane.hooks.batch_hooks)
-            ):
-                self._model.take_steps_itself(self._describe_sgd(), lane.settings.frozen, lane.settings.private)
-            return self._take_steps(self._run_batch_hooks(lane.hooks), is_fused)
-        if kernel.dataset is None:
-            return self._take_steps((Batch.from_tensors(x, y) for x, y in self._load_batches()), is_fused)
-        examples = self._select_examples(kernel.dataset)
-        if (
-            is_fused
-            and not kernel.is_random
-            and self._find_loss(examples) is None
-            and max(self._sizes) <= network.pass_limit
-        ):
-            rates = [lane.settings.for_local_step(k + 1).rate for k in range(len(self._sizes))]
-            return network.train(examples, self._stride, self._sizes, rates)
-        return self._take_steps((Batch(examples, k * self._stride, n) for k, n in enumerate(self._sizes)), is_fused)
-
-    def _describe_sgd(self) -> Sgd:
-        settings, shift = self._lane.settings, self._lane.adjustments.shift
-        work = settings.work
-        return Sgd(
-            momentum=work.momentum,
-            decay=work.weight_decay + settings.decay,
-            pull=work.proximal_mu,
-            velocity=self._lane.slots[self._row] if work.momentum else None,
-            shift=None if shift is None else as_floats(shift[self._row]),
-            start=self.start if work.proximal_mu else None,
-        )
-
-    def _select_examples(self, dataset: Dataset) -> Examples:
-        positions = self._lane.batches.positions[self._row, : len(self._sizes)]
-        moves = None if self._augment is None else self._augment.list_moves(self._id, positions)
-        return dataset.select(self._id, positions, moves)
-
-    def _load_batches(self) -> Iterator[tuple[Tensor, Tensor]]:
-        source, client = self._kernel.runner.source, np.array([self._id])
-        return data_loading.iterate_client_batches(source, client, self._lane.batches, self._row, self._augment)
-
-    def _find_loss(self, examples: Examples) -> BatchLoss | None:
-        """Return None if the library computes the loss. PyTorch decides about labels that are out of range."""
-        if self._kernel.plan.has_cross_entropy and self._network.has_labels(examples):
-            return None
-        return self._kernel.runner.loss.compute_batch_mean
-
-    @cached_property
-    def _model(self) -> NativeModel:
-        networks, hooks = self._lane.networks, self._lane.hooks
-        assert networks is not None
-        assert hooks is not None
-        is_built_in = all(method.is_built_in for method in hooks.batch_hooks + hooks.loss_hooks + hooks.gradient_hooks)
-        # A custom loss may modify the output, which autograd forbids for a leaf.
-        kind = BuiltInModel if is_built_in and not hooks.runner.loss.is_custom else NativeModel
-        return kind(networks, hooks, torch.from_numpy(self._kernel.weights), self.statistics)
-
-    def _announce_batches(self, model: BuiltInModel, dataset: Dataset) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield the batches, and tell the model where each lies among the round's distinct examples."""
-        positions = self._lane.batches.positions[self._row, : len(self._sizes)]
-        distinct = np.flatnonzero(np.bincount(positions.reshape(-1)))
-        model.examples = dataset.select(self._id, distinct, None)
-        for size, rows in zip(self._sizes, distinct.searchsorted(positions), strict=True):
-            model.rows = rows[:size]
-            model.x, y = model.examples.read(model.rows)
-            yield model.x, y
-
-    def _run_batch_hooks(self, hooks: LaneHooks) -> Iterator[Batch | Step]:
-        """Yield each step's batch, or the hooks' own step if they change the gradient."""
-        batches, dataset = self._load_batches(), self._kernel.dataset
-        if isinstance(self._model, BuiltInModel) and dataset is not None and not (self._augment or hooks.batch_hooks):
-            batches = self._announce_batches(self._model, dataset)
-        for number, batch in enumerate(batches, 1):
-            self._model.derive_key = partial(self._derive_key, number)
-            self._model.rate = rate = self._lane.settings.for_local_step(number).rate
-            positions = self._lane.batches.positions[self._row, number - 1]
-            step = hooks.begin_step(self._row, number, rate, batch, positions, lambda: self._model)
-            yield (
-                step
-                if hooks.changes_gradients or not self._model.accepts(step.x)
-                else Batch.from_tensors(step.x, step.y)
-            )
-
-    def _take_steps(self, batches: Iterator[Batch | Step], is_fused: bool) -> float:
-        total = 0.0
-        for number, batch in enumerate(batches, 1):
-            settings = self._lane.settings.for_local_step(number)
-            if is_fused and isinstance(batch, Batch):
-                total += self._network.take_step(
-                    self._draw_masks(batch, number), settings.rate, self._find_loss(batch.examples)
-                )
-                continue
-            differentiate = partial(self._differentiate, batch, number)
-            loss = self._call_on_step(settings, differentiate)
-            if loss is None:
-                loss, gradient = differentiate(self._kernel.weights)
-                self._apply_gradient(
-                    settings, gradient, is_fused, self._model.unused if isinstance(batch, Step) else ()
-                )
-            total += loss
-        return total
-
-    def _draw_masks(self, batch: Batch, number: int) -> Batch:
-        if self._kernel.is_random:
-            random_generators.seed_global_generators(self._derive_key(number))
-        return self._network.draw_masks(batch)
-
-    def _differentiate(self, batch: Batch | Step, number: int, weights: Floats) -> tuple[float, Floats]:
-        if isinstance(batch, Step):
-            assert self._lane.hooks is not None
-            with nullcontext() if weights is self._kernel.weights else self._model.holding(torch.from_numpy(weights)):
-                loss, flat = self._lane.hooks.compute_gradient(batch)
-            return loss.item(), as_floats(flat.numpy())
-        gradient = self._kernel.gradient
-        self._network.load(weights, self.statistics)
-        return self._network.compute_gradient(
-            self._draw_masks(batch, number), gradient, self._find_loss(batch.examples)
-        ), gradient
-
-    def _call_on_step(self, settings: OptimizerStepSettings, differentiate: Differentiate) -> float | None:
-        """Take the step with the gradient of `on_step` and return the loss, or return None if it gives none."""
-        if (hook := self._lane.adjustments.on_step) is None:
-            return None
-
-        def at(points: tuple[Tensor, ...]) -> tuple[Tensor, list[Tensor]]:
-            loss, gradient = differentiate(torch.cat(points, 1)[0].numpy())
-            return torch.tensor([loss], dtype=torch.float64), [torch.from_numpy(gradient)[None]]
-
-        before = self.statistics.copy()
-        loss = call_step_hook(hook, np.array([self._row]), self._stacked, settings, at)
-        if loss is None:
-            self.statistics[:] = before
-        return None if loss is None else loss.item()
-
-    def _apply_gradient(
-        self, settings: OptimizerStepSettings, gradient: Floats, is_fused: bool, unused: Collection[int]
-    ) -> None:
-        if not len(gradient):
-            return
-        if is_fused and not unused:
-            self._network.descend(gradient, settings.rate)
-            return
-        # The optimizer overwrites the gradient, and a hook may need its own again.
-        if gradient is not self._kernel.gradient:
-            np.copyto(self._kernel.gradient, gradient)
-        parts = self._split(self._kernel.gradient)
-        self._stacked.apply_gradients(settings, parts, find_unused_tensors(parts, unused))
-
-    def _split(self, vector: Any) -> tuple[Tensor, ...]:
-        """Return a vector as rows for PyTorch's optimizers: as one row, unless the tensors are treated differently."""
-        row, lane = data_loading.as_readonly_tensor(vector, CPU)[None], self._lane
-        if lane.settings.frozen or lane.settings.private or (lane.hooks is not None and lane.hooks.loss_hooks):
-            return row.split_with_sizes(self._kernel.plan.program.sizes, 1)
-        return (row,)
-
-    @cached_property
-    def _stacked(self) -> StackedClientParameters:
-        lane, row, adjustments = self._lane, self._row, self._lane.adjustments
-        weights = self._split(self._kernel.weights)
-        vectors = [self._split(vector) for vector in lane.slots[row].reshape(-1, len(self.start))]
-        shift = get_gradient_shift(adjustments, len(lane.clients), len(self.start))
-        stacked = StackedClientParameters(
-            weights=weights,
-            starts=self._split(self.start),
-            slots=tuple(tuple(vector[k] for vector in vectors) for k in range(len(weights))),
-            earlier_steps=None if lane.earlier_steps is None else lane.earlier_steps[row : row + 1],
-            shift=() if shift is None else self._split(shift[row]),
-            fixed=() if adjustments.mask is None else self._split(~adjustments.mask[row]),
-        )
-        if adjustments.adaptive_lr is None:
-            return stacked
-        return replace(stacked, adaptive_rates=AdaptiveLrScheduler(adjustments.adaptive_lr, adjustments.lr_factor))

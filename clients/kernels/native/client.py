@@ -1,0 +1,294 @@
+"""One client's local steps, at the first of the native library's three levels that its method allows.
+
+1. SGD on the cross-entropy runs in the library, from the dataset to the trained weights.
+2. Other optimizers and clipping get each gradient from the library.
+3. Other losses and step hooks run in PyTorch, between the library's forward and backward pass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedsim.clients.augment import TrainingImageAugmenter
+from fedsim.clients.batches import Batches
+from fedsim.clients.kernels import data_loading
+from fedsim.clients.kernels.native.arrays import Floats, as_floats
+from fedsim.clients.kernels.native.built_in_model import BuiltInModel
+from fedsim.clients.kernels.native.examples import Batch, Dataset, Examples
+from fedsim.clients.kernels.native.model import HookedNetworks, NativeModel
+from fedsim.clients.kernels.native.network import BatchLoss, Network, Sgd
+from fedsim.clients.kernels.native.plan import NativePlan
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
+from fedsim.clients.kernels.sequential import derive_step_seed
+from fedsim.clients.kernels.stacked_parameters import (
+    StackedClientParameters,
+    find_unused_tensors,
+    get_gradient_shift,
+)
+from fedsim.clients.kernels.step_hooks.callback import call_step_hook
+from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
+from fedsim.clients.kernels.step_hooks.runner import LaneHooks
+from fedsim.clients.kernels.step_hooks.step import Step
+from fedsim.core.client_hooks import TrainingAdjustments
+from fedsim.core.contracts import Ids
+from fedsim.models.modules import random_generators
+from fedsim.models.modules.random_generators import CPU
+from fedsim.optimizers.adaptive_lr import AdaptiveLrScheduler
+
+Differentiate = Callable[[Floats], tuple[float, Floats]]
+"""Returns a step's loss and gradient at some weights."""
+
+
+class Workspace:
+    """The network and the vectors that all clients of a kernel use in turn."""
+
+    def __init__(self, plan: NativePlan, runner: StepHookRunner) -> None:
+        self.plan = plan
+        self.runner = runner
+        self.network = Network(plan.program)
+        self.dataset = Dataset.open(runner.data, runner.work.augment)
+        self.settings = OptimizerStepSettings.from_config(runner.work)
+        self.weights = plan.program.allocate_vector()
+        self.is_random = bool(plan.program.dropouts) or (runner.loss.is_custom and not plan.has_cross_entropy)
+
+    @cached_property
+    def gradient(self) -> Floats:
+        return self.plan.program.allocate_vector()
+
+    @cached_property
+    def hooked_networks(self) -> HookedNetworks:
+        return HookedNetworks(self.plan, self.runner)
+
+
+@dataclass
+class Lane:
+    """What the clients of one call share."""
+
+    clients: Ids
+    batches: Batches
+    settings: OptimizerStepSettings
+    adjustments: TrainingAdjustments
+    slots: Floats
+    earlier_steps: Tensor | None
+    hooks: LaneHooks | None
+    networks: HookedNetworks | None
+
+
+class Client:
+    """One client's training in one round. It changes the workspace's weights, and `statistics`."""
+
+    def __init__(self, space: Workspace, lane: Lane, row: int, start: Floats, statistics: Floats) -> None:
+        self.start = start
+        self.statistics = statistics
+        self._space = space
+        self._network = space.network
+        self._lane = lane
+        self._row = row
+        self._id = int(lane.clients[row])
+        self._sizes = lane.batches.batch_sizes.get_client_batch_sizes(row)
+        self._stride = lane.batches.positions.shape[2]
+        adjustments, runner = lane.adjustments, space.runner
+        self._derive_key = partial(derive_step_seed, runner.seed, lane.batches.round, self._id)
+        self._is_sgd = space.settings.is_heavy_ball and adjustments.mask is None and adjustments.adaptive_lr is None
+        self._augment = (
+            TrainingImageAugmenter(runner.work.augment, runner.seed, lane.batches.round)
+            if runner.work.augment
+            else None
+        )
+
+    def train(self) -> float:
+        """Take all local steps, and return the sum of their losses."""
+        space, lane, network = self._space, self._lane, self._network
+        np.copyto(space.weights, self.start)
+        if not self._sizes:
+            return 0.0
+        network.load(space.weights, self.statistics)
+        is_fused = self._is_sgd and lane.adjustments.on_step is None
+        if is_fused:
+            network.restrict(lane.settings.frozen, lane.settings.private)
+            network.use_optimizer(self._describe_sgd())
+        else:
+            network.restrict()
+        if lane.hooks is not None:
+            # Any hook but one on the loss may ask for a gradient.
+            if (
+                is_fused
+                and isinstance(self._model, BuiltInModel)
+                and not (lane.hooks.gradient_hooks or lane.hooks.batch_hooks)
+            ):
+                self._model.take_steps_itself(self._describe_sgd(), lane.settings.frozen, lane.settings.private)
+            return self._take_steps(self._run_batch_hooks(lane.hooks), is_fused)
+        if space.dataset is None:
+            return self._take_steps((Batch.from_tensors(x, y) for x, y in self._load_batches()), is_fused)
+        examples = self._select_examples(space.dataset)
+        if (
+            is_fused
+            and not space.is_random
+            and self._find_loss(examples) is None
+            and max(self._sizes) <= network.pass_limit
+        ):
+            rates = [lane.settings.for_local_step(k + 1).rate for k in range(len(self._sizes))]
+            return network.train(examples, self._stride, self._sizes, rates)
+        return self._take_steps((Batch(examples, k * self._stride, n) for k, n in enumerate(self._sizes)), is_fused)
+
+    def _describe_sgd(self) -> Sgd:
+        settings, shift = self._lane.settings, self._lane.adjustments.shift
+        work = settings.work
+        return Sgd(
+            momentum=work.momentum,
+            decay=work.weight_decay + settings.decay,
+            pull=work.proximal_mu,
+            velocity=self._lane.slots[self._row] if work.momentum else None,
+            shift=None if shift is None else as_floats(shift[self._row]),
+            start=self.start if work.proximal_mu else None,
+        )
+
+    def _select_examples(self, dataset: Dataset) -> Examples:
+        positions = self._lane.batches.positions[self._row, : len(self._sizes)]
+        moves = None if self._augment is None else self._augment.list_moves(self._id, positions)
+        return dataset.select(self._id, positions, moves)
+
+    def _load_batches(self) -> Iterator[tuple[Tensor, Tensor]]:
+        source, client = self._space.runner.source, np.array([self._id])
+        return data_loading.iterate_client_batches(source, client, self._lane.batches, self._row, self._augment)
+
+    def _find_loss(self, examples: Examples) -> BatchLoss | None:
+        """Return None if the library computes the loss. PyTorch decides about labels that are out of range."""
+        if self._space.plan.has_cross_entropy and self._network.has_labels(examples):
+            return None
+        return self._space.runner.loss.compute_batch_mean
+
+    @cached_property
+    def _model(self) -> NativeModel:
+        networks, hooks = self._lane.networks, self._lane.hooks
+        assert networks is not None
+        assert hooks is not None
+        is_built_in = all(method.is_built_in for method in hooks.batch_hooks + hooks.loss_hooks + hooks.gradient_hooks)
+        # A custom loss may modify the output, which autograd forbids for a leaf.
+        kind = BuiltInModel if is_built_in and not hooks.runner.loss.is_custom else NativeModel
+        return kind(networks, hooks, torch.from_numpy(self._space.weights), self.statistics)
+
+    def _read_batches(self, model: BuiltInModel, dataset: Dataset, *, stay: bool) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield the batches. If they `stay` unchanged, tell the model where each lies among the round's examples."""
+        positions = self._lane.batches.positions[self._row, : len(self._sizes)]
+        distinct = np.flatnonzero(np.bincount(positions.reshape(-1)))
+        examples = dataset.select(self._id, distinct, None)
+        for size, rows in zip(self._sizes, distinct.searchsorted(positions), strict=True):
+            x, y = examples.read(rows[:size])
+            if stay:
+                model.examples, model.rows, model.x = examples, rows[:size], x
+            yield x, y
+
+    def _run_batch_hooks(self, hooks: LaneHooks) -> Iterator[Batch | Step]:
+        """Yield each step's batch, or the hooks' own step if they change the gradient."""
+        batches, dataset = self._load_batches(), self._space.dataset
+        if isinstance(self._model, BuiltInModel) and dataset is not None and self._augment is None:
+            batches = self._read_batches(self._model, dataset, stay=not hooks.batch_hooks)
+        for number, batch in enumerate(batches, 1):
+            self._model.derive_key = partial(self._derive_key, number)
+            self._model.rate = rate = self._lane.settings.for_local_step(number).rate
+            positions = self._lane.batches.positions[self._row, number - 1]
+            step = hooks.begin_step(self._row, number, rate, batch, positions, lambda: self._model)
+            yield (
+                step
+                if hooks.changes_gradients or not self._model.accepts(step.x)
+                else Batch.from_tensors(step.x, step.y)
+            )
+
+    def _take_steps(self, batches: Iterator[Batch | Step], is_fused: bool) -> float:
+        total = 0.0
+        for number, batch in enumerate(batches, 1):
+            settings = self._lane.settings.for_local_step(number)
+            if is_fused and isinstance(batch, Batch):
+                total += self._network.take_step(
+                    self._draw_masks(batch, number), settings.rate, self._find_loss(batch.examples)
+                )
+                continue
+            differentiate = partial(self._differentiate, batch, number)
+            loss = self._call_on_step(settings, differentiate)
+            if loss is None:
+                loss, gradient = differentiate(self._space.weights)
+                self._apply_gradient(
+                    settings, gradient, is_fused, self._model.unused if isinstance(batch, Step) else ()
+                )
+            total += loss
+        return total
+
+    def _draw_masks(self, batch: Batch, number: int) -> Batch:
+        if self._space.is_random:
+            random_generators.seed_global_generators(self._derive_key(number))
+        return self._network.draw_masks(batch)
+
+    def _differentiate(self, batch: Batch | Step, number: int, weights: Floats) -> tuple[float, Floats]:
+        if isinstance(batch, Step):
+            assert self._lane.hooks is not None
+            with nullcontext() if weights is self._space.weights else self._model.holding(torch.from_numpy(weights)):
+                loss, flat = self._lane.hooks.compute_gradient(batch)
+            return loss.item(), as_floats(flat.numpy())
+        gradient = self._space.gradient
+        self._network.load(weights, self.statistics)
+        return self._network.compute_gradient(
+            self._draw_masks(batch, number), gradient, self._find_loss(batch.examples)
+        ), gradient
+
+    def _call_on_step(self, settings: OptimizerStepSettings, differentiate: Differentiate) -> float | None:
+        """Take the step with the gradient of `on_step` and return the loss, or return None if it gives none."""
+        if (hook := self._lane.adjustments.on_step) is None:
+            return None
+
+        def at(points: tuple[Tensor, ...]) -> tuple[Tensor, list[Tensor]]:
+            loss, gradient = differentiate(torch.cat(points, 1)[0].numpy())
+            return torch.tensor([loss], dtype=torch.float64), [torch.from_numpy(gradient)[None]]
+
+        before = self.statistics.copy()
+        loss = call_step_hook(hook, np.array([self._row]), self._stacked, settings, at)
+        if loss is None:
+            self.statistics[:] = before
+        return None if loss is None else loss.item()
+
+    def _apply_gradient(
+        self, settings: OptimizerStepSettings, gradient: Floats, is_fused: bool, unused: Collection[int]
+    ) -> None:
+        if not len(gradient):
+            return
+        if is_fused and not unused:
+            self._network.descend(gradient, settings.rate)
+            return
+        # The optimizer overwrites the gradient, and a hook may need its own again.
+        if gradient is not self._space.gradient:
+            np.copyto(self._space.gradient, gradient)
+        parts = self._split(self._space.gradient)
+        self._stacked.apply_gradients(settings, parts, find_unused_tensors(parts, unused))
+
+    def _split(self, vector: Any) -> tuple[Tensor, ...]:
+        """Return a vector as rows for PyTorch's optimizers: as one row, unless the tensors are treated differently."""
+        row, lane = data_loading.as_readonly_tensor(vector, CPU)[None], self._lane
+        if lane.settings.frozen or lane.settings.private or (lane.hooks is not None and lane.hooks.loss_hooks):
+            return row.split_with_sizes(self._space.plan.program.sizes, 1)
+        return (row,)
+
+    @cached_property
+    def _stacked(self) -> StackedClientParameters:
+        lane, row, adjustments = self._lane, self._row, self._lane.adjustments
+        weights = self._split(self._space.weights)
+        vectors = [self._split(vector) for vector in lane.slots[row].reshape(-1, len(self.start))]
+        shift = get_gradient_shift(adjustments, len(lane.clients), len(self.start))
+        stacked = StackedClientParameters(
+            weights=weights,
+            starts=self._split(self.start),
+            slots=tuple(tuple(vector[k] for vector in vectors) for k in range(len(weights))),
+            earlier_steps=None if lane.earlier_steps is None else lane.earlier_steps[row : row + 1],
+            shift=() if shift is None else self._split(shift[row]),
+            fixed=() if adjustments.mask is None else self._split(~adjustments.mask[row]),
+        )
+        if adjustments.adaptive_lr is None:
+            return stacked
+        return replace(stacked, adaptive_rates=AdaptiveLrScheduler(adjustments.adaptive_lr, adjustments.lr_factor))
