@@ -36,6 +36,18 @@ class Normalized(nn.Module):
         return self.head(self.norm((x + self.block(x)).relu().mean((2, 3))))
 
 
+class Means(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.stem, self.head = nn.Conv2d(3, 9, 3), nn.Linear(9, 4)
+        self.scale = nn.Parameter(torch.ones(9))
+
+    def forward(self, x):
+        x = self.stem(x).relu()
+        x = x.mean(3).tanh().mean(2) + x.mean(2).tanh().mean(2) + x.flatten(2).mean(-1, keepdim=True).flatten(1)
+        return self.head(functional.layer_norm(x, (9,), self.scale, eps=0.1))
+
+
 def deep():
     blocks = (nn.Sequential(nn.Conv2d(c, 16, 3, padding=1), nn.BatchNorm2d(16), nn.ReLU()) for c in [3] + [16] * 30)
     return nn.Sequential(*blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(16, 4))
@@ -90,6 +102,22 @@ class OnlyFeatures(ClientHooks):
 class OnlyParameters(ClientHooks):
     def adjust_loss(self, step, loss):
         return step.params.sum() / 10
+
+
+class OnlyHead(ClientHooks):
+    def adjust_loss(self, step, loss):
+        return torch.autograd.grad(step.output.sum(), step.features, create_graph=True)[0].square().mean()
+
+
+class Saliency(ClientHooks):
+    def adjust_batch(self, step, x, y):
+        return x * self.measure(step.forward(x)), y
+
+    def adjust_gradient(self, step, gradient):
+        return gradient * self.measure(step.forward(step.x[..., :8]))
+
+    def measure(self, prediction):
+        return torch.autograd.grad(prediction.output.square().sum(), prediction.features)[0].norm().sigmoid()
 
 
 class Noisy(ClientHooks):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate
 from math import prod
@@ -185,6 +185,12 @@ class _Translator:
                 return self._add(
                     kind, layer, window=(*op.size, *op.stride, *op.padding), counts_padding=op.counts_padding
                 )
+            case ops.Mean() if len(before) <= 3 and 0 not in op.axes:
+                channels, height, width = _as_image(before)
+                rows = height if 1 in op.axes else 1
+                columns = width if 2 in op.axes else 1
+                pooled = replace(layer, shape=(channels, height // rows, width // columns))
+                return self._add(Kind.AVERAGE_POOL, pooled, window=(rows, columns, rows, columns, 0, 0))
             case ops.Subsample():
                 return self._add(Kind.AVERAGE_POOL, layer, window=(1, 1, *op.stride, 0, 0))
             case ops.PadChannels() if min(op.before, op.after) >= 0:

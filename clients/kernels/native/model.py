@@ -93,10 +93,14 @@ class NativeModel(ClippingModel):
         return self._params.clone()
 
     def predict(self, x: Tensor) -> ForwardPass:
+        params = self._params
+        # A hook on the batch or on the gradient may differentiate a pass too.
+        if torch.is_grad_enabled() and not (params.requires_grad or torch._C._are_functorch_transforms_active()):
+            params = params.detach().requires_grad_()
         if self._training is None or not self.accepts(x):
-            return self._run_module(x, self._params, self._statistics)
-        head = self._training.copy_head(self._params) if self._head is None else self._head
-        return self._training.run(x, self._params, head, self._statistics)
+            return self._run_module(x, params, self._statistics)
+        head = self._training.copy_head(params) if self._head is None else self._head
+        return self._training.run(x, params, head, self._statistics)
 
     def predict_frozen(self, params: Tensor, x: Tensor, buffers: Mapping[str, Tensor]) -> ForwardPass:
         statistics = self._plan.program.statistics.replace(self._start_statistics, buffers)
@@ -126,8 +130,9 @@ class NativeModel(ClippingModel):
             loss, extra = objective(self)
         found: list[Tensor | None] = list(torch.autograd.grad(loss, leaves, allow_unused=True))
         gradient = torch.zeros_like(leaf) if found[0] is None else found[0].contiguous()
-        self.unused = [index for index, part in zip(head, found[1:], strict=True) if part is None]
-        for index, part in zip(head, found[1:], strict=True):
+        parts = dict(zip(head, found[1:], strict=True))
+        self.unused = [index for index in range(len(self._plan.program.sizes)) if parts.get(index, found[0]) is None]
+        for index, part in parts.items():
             if part is not None and self._training is not None:
                 gradient[self._training.head_parts[index]].add_(part.reshape(-1))
         return gradient, extra

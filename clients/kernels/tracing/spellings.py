@@ -29,7 +29,13 @@ VIEWS = "view", "reshape", torch.reshape
 SUMS = operator.add, operator.iadd, torch.add, "add", "add_"
 MAX_POOLS = nn.MaxPool2d, functional.max_pool2d, torch.max_pool2d
 AVERAGE_POOLS = nn.AvgPool2d, functional.avg_pool2d
-TAKING_PARAMETERS = functional.linear, functional.conv2d, functional.batch_norm, functional.group_norm
+TAKING_PARAMETERS = (
+    functional.linear,
+    functional.conv2d,
+    functional.batch_norm,
+    functional.group_norm,
+    functional.layer_norm,
+)
 _ACTIVATIONS: dict[str, tuple[type[nn.Module], dict[str, Any]]] = {
     "relu": (nn.ReLU, {}),
     "tanh": (nn.Tanh, {}),
@@ -128,7 +134,7 @@ def _read_mean(call: Call, x: Tensor, y: Tensor) -> Operations:
     if x.ndim == 4 and axes == {2, 3}:
         pool = ops.Pool("average", _pair(x.shape[2:]), _pair(x.shape[2:]), (0, 0))
         return [pool] if y.ndim == 4 else [pool, ops.Reshape()]
-    return None if 0 in axes else [ops.Other(call)]
+    return None if 0 in axes else [ops.Mean(call, axes=frozenset(axis - 1 for axis in axes))]
 
 
 @_reads(nn.Dropout, functional.dropout, nn.Dropout2d, functional.dropout2d)
@@ -164,7 +170,7 @@ def _read_group_norm(call: Call, x: Tensor, y: Tensor) -> Operations:
     return [ops.GroupNorm(weight, bias, groups, eps)]
 
 
-@_reads(nn.LayerNorm)
+@_reads(nn.LayerNorm, functional.layer_norm)
 def _read_layer_norm(call: Call, x: Tensor, y: Tensor) -> Operations:
     shape, weight, bias, eps = call.read(normalized_shape=None, weight=None, bias=None, eps=1e-5)
     return [ops.LayerNorm(weight, bias, eps)] if x.ndim == 2 and len(shape) == 1 else None

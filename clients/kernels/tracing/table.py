@@ -134,6 +134,13 @@ class Other:
     elementwise: bool = False
 
 
+@dataclass(frozen=True, kw_only=True)
+class Mean(Other):
+    """A mean over some axes of each example, of which 0 is the channel axis."""
+
+    axes: frozenset[int]
+
+
 Operation = (
     Dense
     | Convolution
