@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -35,14 +36,21 @@ def wait_until(condition, process: subprocess.Popen) -> None:
         if condition():
             return
         if has_ended:
-            raise RuntimeError(f"{process.args[0]} has ended early; see its output and flower.log")
+            raise RuntimeError(f"{process.args[0]} has ended early; see its output and runs/flower/flower.log")
         time.sleep(0.1)
 
 
 def kill(process: subprocess.Popen) -> None:
     """End a process and its children, as a power cut would."""
     if process.poll() is None:
-        os.killpg(process.pid, signal.SIGKILL)
+        groups = {process.pid}
+        # The ServerApp runs in another process group than its SuperLink. Without `ps`, it ends by itself, later.
+        with suppress(FileNotFoundError):
+            lines = subprocess.check_output(["ps", "-A", "-o", "ppid=", "-o", "pgid="]).splitlines()
+            groups |= {int(group) for parent, group in map(bytes.split, lines) if int(parent) == process.pid}
+        for group in groups:
+            with suppress(ProcessLookupError):
+                os.killpg(group, signal.SIGKILL)
     process.wait()
 
 
@@ -103,7 +111,11 @@ class Federation:
 
 def main() -> None:
     """Run the deployment, or continue it."""
+    # Flower's programs do not get this script's signals, so the `with` block must end them.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda *_: sys.exit("Interrupted; start the script again to continue."))
     out = HERE / "runs" / "deployed"
+    began = time.time()
     with Federation(HERE / "runs" / "flower") as federation:
         federation.start_superlink()
         federation.start_supernode(0)
@@ -115,8 +127,11 @@ def main() -> None:
         kill(leaving)
         federation.start_supernode(1)
         run.wait()
-    summary = json.loads((out / "summary.json").read_text())
-    sys.exit(summary["reason"])
+    # A ServerApp that is killed, or that rejects the folder, writes no new summary.
+    summary = out / "summary.json"
+    if not summary.exists() or summary.stat().st_mtime < began:
+        sys.exit("The ServerApp has not finished; see its log above.")
+    sys.exit(json.loads(summary.read_text())["reason"])
 
 
 if __name__ == "__main__":
