@@ -197,6 +197,7 @@ class Deployment:
             schedule["probabilities"] = rule["probabilities"]
         write_npz_atomically(self.path / SCHEDULE_FILE, schedule)
         replay = {
+            "name": "replay",
             "seed": self.scenario.seed,
             "rounds": self.rounds,
             "participation": {"kind": "schedule", "file": SCHEDULE_FILE},

@@ -51,7 +51,6 @@ def test_resumed_deployment_equals_an_unbroken_one_and_its_replay(rule, options,
     assert np.array_equal(x, follow_cohorts(None, 6, rule, **options))
     scenario = {
         "extends": "deployed/replay.yaml",
-        "name": "replay",
         "data": {"dataset": "quadratic", "centers": CENTERS.tolist()},
         "model": {"name": "point", "init": [0.0] * 3},
         "client": {"lr": 0.25},
