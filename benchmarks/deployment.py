@@ -1,6 +1,6 @@
 """The server's time per round in a ServerApp, beside Flower's FedAvg: 100 clients, 10 a round, a million parameters.
 
-    python -m benchmarks.deployment
+    python -m benchmarks.deployment [--save]
 
 A round is timed from one call of `evaluate_fn` to the next, without the time in the grid, which stands for the network
 and the clients. Rounds count once every client has a stored update. Memory is tracemalloc's peak in a further run.
@@ -24,6 +24,7 @@ from flwr.supercore.task_identity import TaskIdentity
 from threadpoolctl import threadpool_limits
 
 import fedsim.flower
+from benchmarks.report import publish, table
 
 CLIENTS, COHORT, SIZE, ROUNDS, REPEATS = 100, 10, 1_000_000, 22, 5
 RULES: dict[str, dict[str, Any]] = {"fedavg": {}, "fedau": {}, "fedvarp": {}, "fedstale": {"probabilities": 0.1}}
@@ -74,23 +75,26 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cpu", action="store_true", help="measure CPU time, for a busy machine")
     parser.add_argument("--tensors", type=int, default=1, help="the number of arrays in the model")
+    parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     options = parser.parse_args()
     logging.getLogger("flwr").setLevel(logging.ERROR)
     threadpool_limits(1)
     TaskIdentity.task_id = TaskIdentity.run_id = TaskIdentity.node_id = 1
     names = ["Flower's FedAvg", *RULES]
     repeats = [{name: time_round(name, options) for name in names} for _ in range(REPEATS)]
-    print("| strategy | ms per round | ratio to Flower | ms with `out` | peak memory, vectors |\n|---|---|---|---|---|")
+    rows = []
     for name in names:
         with tempfile.TemporaryDirectory() as folder:
-            saving = f"{1000 * time_round(name, options, f'{folder}/run'):.0f}" if name in RULES else ""
+            saving = f"{1000 * time_round(name, options, f'{folder}/run'):.0f}" if name in RULES else "-"
         tracemalloc.start()
         time_round(name, options)
         vectors = tracemalloc.get_traced_memory()[1] / (4 * SIZE)
         tracemalloc.stop()
         seconds = median(repeat[name] for repeat in repeats)
         ratio = median(repeat[name] / repeat[names[0]] for repeat in repeats)
-        print(f"| {name} | {1000 * seconds:.1f} | {ratio:.2f} | {saving} | {vectors:.0f} |")
+        rows.append([name, f"{1000 * seconds:.1f}", f"{ratio:.2f}", saving, f"{vectors:.0f}"])
+    header = ["Strategy", "ms per round", "Ratio to Flower", "ms with `out`", "Peak memory, vectors"]
+    publish("Flower deployment", table(header, rows), options.save)
 
 
 if __name__ == "__main__":
