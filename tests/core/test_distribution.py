@@ -75,7 +75,7 @@ def test_the_source_distribution_has_scenarios_docs_tests_and_the_changelog(sour
 def test_the_metadata_has_the_readme_and_names_no_public_repository(source: Path) -> None:
     text = (source / "PKG-INFO").read_text()
     links = re.findall(r"\]\(([^)\s]+)|(?:src|href)=\"([^\"]+)\"", text)
-    assert len(links) > 20
+    assert ("docs/index.md", "") in links
     assert "Project-URL" not in text
     assert not [one for one in map("".join, links) if "github.com" in one]
 

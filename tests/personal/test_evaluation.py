@@ -9,7 +9,8 @@ import torch
 
 import fedsim
 import fedsim.strategies
-from fedsim.analysis.per_client import read_final_client_scores
+from fedsim.analysis.frames import open_database_for_reading
+from fedsim.analysis.per_client import read_client_scores
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.memory_capacity import estimate_client_state_size
@@ -107,7 +108,8 @@ def compute_accuracy(scenario, params, client):
 
 
 def read_values(run, kind):
-    (scores,) = read_final_client_scores([run])
+    with open_database_for_reading(run.folder) as store:
+        _, scores = read_client_scores(store, run.summary["run"])
     return scores.values[kind]
 
 

@@ -110,7 +110,7 @@ def test_dropout_changes_training_reproducibly_and_is_off_in_evaluation(tmp_path
     def train(name, dropout, rate=0.1):
         model = {"name": "mlp_dropout", "hidden": [8], "dropout": dropout}
         scenario = {"name": "d", "rounds": 2, "data": {"dataset": "digits", "clients": 3}, "model": model}
-        fedsim.run(scenario | {"client": {"local_steps": 2, "lr": rate}}, out=tmp_path / name)
+        fedsim.run(scenario | {"client": {"local_steps": 2, "lr": rate, "kernel": "native"}}, out=tmp_path / name)
         with (tmp_path / name / "rounds.csv").open() as file:
             return [*csv.DictReader(file)][-1]["test_loss"]
 

@@ -50,7 +50,8 @@ def hash_sources() -> str:
 
 def name_library(digest: str) -> str:
     """Return the library's file name. It holds the hash of the sources, so that a stale build is never loaded."""
-    return f"libfedsim-{platform.machine()}-{digest}.so"
+    # With the first dot, tools that list a package's modules do not take the file for one.
+    return f"libfedsim-{platform.machine()}.{digest}.so"
 
 
 def find_compiler() -> list[str]:
