@@ -30,7 +30,7 @@ def curves(folder: Path) -> dict[str, tuple[np.ndarray, np.ndarray]]:
     for run in sorted(path for path in folder.iterdir() if (path / "summary.json").exists()):
         metrics = fedsim.load(run)
         up = metrics.query("metric == 'bytes_up'").set_index("round")["value"].sort_index().cumsum()
-        accuracy = metrics.query("metric == 'test_accuracy' and round > 0").set_index("round")["value"].sort_index()
+        accuracy = metrics.query("metric == 'test_accuracy'").set_index("round")["value"].sort_index().loc[1:]
         found[run.name.rpartition("-seed")[0]].append((up.loc[accuracy.index].to_numpy() / 1e6, accuracy.to_numpy()))
     return {name: (np.mean([x for x, _ in each], 0), np.mean([y for _, y in each], 0)) for name, each in found.items()}
 

@@ -82,7 +82,7 @@ def guard_added_members(base: type[Any], names: Collection[str]) -> None:
 
 def _adapt(cls: type, names: Collection[str]) -> None:
     members = list_users_members(cls)
-    annotations = {}
+    annotations: dict[str, object] = {}
     for one in reversed(cls.__mro__):
         if not one.__module__.startswith("fedsim."):
             annotations |= get_annotations(one)

@@ -63,7 +63,7 @@ def test_the_prediction_equals_what_the_run_measures(tmp_path, sections):
         measured = store.vectors(run.summary["run"], "effective_weight")[predicted["rounds"]]
     np.testing.assert_allclose(predicted["effective_weight"], measured, atol=1e-12)
     assert run.summary["staleness"] == predicted["staleness"]
-    last = run.rounds.query(f"round == {predicted['rounds']}").set_index("metric")["value"]
+    last = run.rounds[run.rounds["round"] == predicted["rounds"]].set_index("metric")["value"]
     for name in ("virtual_s", "client_updates", "objective_tv"):
         assert last[name] == pytest.approx(predicted[name])
 

@@ -32,6 +32,8 @@ class BuiltInModel(NativeModel):
         self.examples: Examples | None = None
         self.x: Tensor | None = None
         self.rows: Integers = np.zeros(0, np.int64)
+        self._own = self._params
+        self._weights = self._params.numpy()
         self._descends = False
         if self._training is not None:
             self._training.whole.restrict()
@@ -45,26 +47,35 @@ class BuiltInModel(NativeModel):
             self._training.whole.use_optimizer(sgd)
             self._training.whole.restrict(frozen, private)
 
+    def accepts(self, x: Tensor) -> bool:
+        return x is self.x or super().accepts(x)
+
+    def read_params(self) -> Tensor:
+        # Few losses read the parameters, so they become a leaf only then.
+        if self._leaves is not None and not self._params.requires_grad:
+            self._params = self._params.detach().requires_grad_()
+        return super().read_params()
+
     def predict(self, x: Tensor) -> ForwardPass:
         if self._leaves is None:
             return super().predict(x)
         if self._training is None or self._leaves or not self.accepts(x):
-            return self._run_module(x, self._params, self._statistics)
+            return self._run_module(x, self.read_params(), self._statistics)
         network = self._training.whole
-        network.load(self._params.detach().numpy(), self._statistics)
+        network.load(self._weights if self._params is self._own else self._params.detach().numpy(), self._statistics)
         results = network.forward(network.draw_masks(Batch.from_tensors(x)))
         self._leaves += [result.requires_grad_() for result in results]
         return self._training.describe(results)
 
     def differentiate(self, objective: Callable[[StepModel], tuple[Tensor, Extra]]) -> tuple[Tensor, Extra]:
         params = self._params
-        self._params = params.detach().requires_grad_()
         self._leaves = []
         try:
             with torch.enable_grad():
                 loss, extra = objective(self)
-            found: list[Tensor | None] = [*torch.autograd.grad(loss, [self._params, *self._leaves], allow_unused=True)]
-            direct, *errors = found
+            leaves = self._leaves if self._params is params else [*self._leaves, self._params]
+            errors: list[Tensor | None] = [*torch.autograd.grad(loss, leaves, allow_unused=True)]
+            direct = None if self._params is params else errors.pop()
         finally:
             self._params = params
             self._leaves = None
