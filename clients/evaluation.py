@@ -21,7 +21,12 @@ from torch import Tensor, nn
 
 from fedsim.clients import gpu
 from fedsim.clients.device_arrays import TrainingDevice
-from fedsim.clients.evaluation_batch_size import CONVOLUTION_BATCH_SIZE, choose_batch_size, measure_memory_per_example
+from fedsim.clients.evaluation_batch_size import (
+    CONVOLUTION_BATCH_SIZE,
+    NATIVE_BATCH_SIZE,
+    choose_batch_size,
+    measure_memory_per_example,
+)
 from fedsim.clients.feature_cache import CachedForward, find_cacheable_backbone
 from fedsim.clients.kernels.convnets.convolution import choose_evaluation_forward_fn
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, copy_to_tensor
@@ -199,10 +204,12 @@ class Evaluator:
             if fields is not None and "input_ids" in fields.columns:
                 row[:, fields.columns["input_ids"]] = x[:1, fields.columns["input_ids"]]
             return choose_batch_size(estimate_activation_bytes_per_example(self._module, row), self._sized_for)
-        size = choose_batch_size(measure_memory_per_example(self._module, x), self._sized_for)
-        is_convolutional = self._kernel in TUNED_KERNELS or (
-            self._kernel == "native" and has_convolutions(self._module)
-        )
+        example_bytes = measure_memory_per_example(self._module, x)
+        size = choose_batch_size(example_bytes, self._sized_for)
+        is_native = self._kernel == "native"
+        is_convolutional = self._kernel in TUNED_KERNELS or (is_native and has_convolutions(self._module))
+        if is_native and not is_convolutional and NATIVE_BATCH_SIZE * example_bytes <= 2 * LARGE_BATCH_BYTES:
+            return NATIVE_BATCH_SIZE
         is_tuned = is_convolutional and self._rules.tuned_evaluation and self._sized_for == "cpu"
         return min(size, CONVOLUTION_BATCH_SIZE) if is_tuned else size
 

@@ -20,6 +20,8 @@ MAX_DEFAULT_BATCH_BYTES = 512 << 20
 """An evaluation batch has `DEFAULT_BATCH_SIZE` examples if they need at most this many bytes."""
 CONVOLUTION_BATCH_SIZE = 128
 """The limit for a convolutional network on a CPU. Larger batches are no faster, and hosts share them less evenly."""
+NATIVE_BATCH_SIZE = 2048
+"""The size for a small MLP on the native kernel, whose outputs take little longer than the metrics of a batch."""
 REDUCED_BATCH_BYTES = {"cpu": 64 << 20, "cuda": 512 << 20}
 """The bytes of an evaluation batch when examples are large. A few large examples already keep a CPU core busy."""
 

@@ -54,7 +54,8 @@ class EvaluationConfig:
     batch_size: Count | None = field(default=None, metadata=ADDED_LATER)
     """The number of examples that are evaluated at once. The default is 512 if their inputs, activations and outputs
     need at most 512 MiB. Otherwise it is as many as fit into 64 MiB on a CPU or 512 MiB on a GPU. For a convolutional
-    network on a CPU, it is at most 128. It can change the rounding of the reported metrics, but not the training."""
+    network on a CPU, it is at most 128, and for a small MLP on the native kernel 2,048. It can change the rounding of
+    the reported metrics, but not the training."""
     last_seen: bool = field(default=False, metadata=ADDED_LATER)
     """Also evaluate the model with which each client finished its last training, as last_seen_<metric>_mean and so on.
     Every client that has taken part then stores a copy of the shared parameters.

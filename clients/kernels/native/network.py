@@ -25,6 +25,7 @@ from fedsim.clients.kernels.native.structs import Mode
 
 PASS_EXAMPLES = 256
 """A larger batch is split, unless its examples depend on each other."""
+_EVALUATED_EXAMPLES = 264
 _CACHED_FLOATS = 1 << 19
 """Evaluation and per-example gradients take as many examples at a time as need about this much memory."""
 _CALL_PRODUCTS = 10**9
@@ -64,7 +65,7 @@ class Network:
             self.pass_limit = sys.maxsize
         elif not for_training:
             widest = max(node.output.example_stride for node in program.nodes)
-            self.pass_limit = min(66, max(1, _CACHED_FLOATS // widest))
+            self.pass_limit = min(_EVALUATED_EXAMPLES, max(1, _CACHED_FLOATS // widest))
         self._for_training = for_training
         self._size = program.offsets[-1]
         self._restrictions: tuple[Collection[int], Collection[int]] = frozenset(), frozenset()
