@@ -112,7 +112,8 @@ def start(head: Machine, command: str, scenario: dict[str, Any], out: Path) -> s
     return head.start(BIN / "fedsim", command, file, "--out", out, stderr=subprocess.STDOUT)
 
 
-@pytest.mark.parametrize("version", [2, pytest.param(1, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("version", [2, 1])
 def test_autoscaled_run_matches_the_serial_engine(version: int, tmp_path: Path) -> None:
     with autoscaling_head(version, max_workers=2) as head:
         driver = start(head, "run", SCENARIO | {"engine": ENGINE}, tmp_path / "cluster")

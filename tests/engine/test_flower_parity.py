@@ -178,13 +178,8 @@ def ray_folder() -> Iterator[Path]:
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize(
-    "body",
-    [
-        pytest.param(body, id=name, marks=pytest.mark.full if name in ("alias", "secure aggregation") else ())
-        for name, body in APPS.items()
-    ],
-)
+@pytest.mark.full
+@pytest.mark.parametrize("body", APPS.values(), ids=APPS)
 def test_app_behaves_as_in_flower_simulation(body: str, tmp_path: Path, ray_folder: Path) -> None:
     app = write(tmp_path, body)
     under_flower = read_results(run_with_flower(app, ray_folder))
