@@ -95,7 +95,7 @@ def test_label_partitions_are_rejected_without_class_labels(kind: str) -> None:
     keys |= {other: {"share": 0.5} for other in ("similarity", "label_swap", "fraction")}
     keys["label_noise"] = {"share": 0.5, "rate": 0.5}
     choices: dict[str, Any] = {kind: get_catalog()[kind](**keys.get(kind, {}))}
-    for y, expected in ((NUMBERS, "numbers"), (np.arange(60).reshape(30, 2), "tokens")):
+    for y, expected in ((NUMBERS, "numbers"), (np.arange(60).reshape(30, 2), "sequences")):
         if choices[kind].needs_class_labels:
             with pytest.raises(ScenarioError, match=f"data.partition.kind: {kind} .*{expected}"):
                 load_targets(y, choices[kind])
