@@ -25,7 +25,6 @@ def start(folder, program):
     return subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
-@pytest.mark.skipif(not shutil.which("ps"), reason="needs ps")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_signal_leaves_no_process(number, tmp_path):
     program = "import subprocess; p = subprocess.Popen(['sleep', '60'], start_new_session=True); print(); p.wait()"
