@@ -1,4 +1,4 @@
-"""Build the native library along with the package. Everything else is declared in pyproject.toml."""
+"""Add the native library and the commit to the package. Everything else is declared in pyproject.toml."""
 
 import runpy
 from pathlib import Path
@@ -6,8 +6,33 @@ from pathlib import Path
 from setuptools import Distribution, setup
 from setuptools.command.bdist_wheel import bdist_wheel
 from setuptools.command.build_ext import build_ext
+from setuptools.command.build_py import build_py
+from setuptools.command.sdist import sdist
 
 NATIVE = Path("clients", "kernels", "native")
+
+
+def write_commit(root: str) -> None:
+    """Store the commit under `root`, so that the results of an installed fedsim can name it."""
+    versions = runpy.run_path("fedsim/system/versions.py")
+    Path(root, versions["COMMIT_FILE"]).write_text(versions["read_commit"]())
+
+
+class BuildModules(build_py):
+    """Adds the commit to a wheel."""
+
+    def run(self) -> None:
+        super().run()
+        if not self.editable_mode:
+            write_commit(self.build_lib)
+
+
+class SourceDistribution(sdist):
+    """Adds the commit, because a wheel that is built from this archive cannot ask git."""
+
+    def make_release_tree(self, base_dir: str, files: list[str]) -> None:
+        super().make_release_tree(base_dir, files)
+        write_commit(base_dir)
 
 
 class BuildLibrary(build_ext):
@@ -37,4 +62,12 @@ class BinaryDistribution(Distribution):
         return True
 
 
-setup(distclass=BinaryDistribution, cmdclass={"build_ext": BuildLibrary, "bdist_wheel": PlatformWheel})
+setup(
+    distclass=BinaryDistribution,
+    cmdclass={
+        "build_ext": BuildLibrary,
+        "build_py": BuildModules,
+        "bdist_wheel": PlatformWheel,
+        "sdist": SourceDistribution,
+    },
+)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import platform
 import subprocess
 from contextlib import suppress
@@ -12,20 +11,21 @@ from pathlib import Path
 
 PACKAGES = {"fedsim": "fedsim-lab", "flwr": "flwr", "ray": "ray", "torch": "torch", "numpy": "numpy"}
 """The packages that can change a result, each with its distribution name."""
+COMMIT_FILE = Path("fedsim", "system", "COMMIT")
+"""Where setup.py writes the commit in a wheel or a source distribution."""
 
 
 @cache
 def read_commit() -> str:
-    """Return the commit of a checkout or of an installation from git, and otherwise "". Edited code adds `+edits`."""
+    """Return the commit that this code comes from, or "" if it is unknown. Edited code adds `+edits`."""
     root = Path(__file__).resolve().parents[2]
 
     def git(*arguments: str) -> str:
         return subprocess.check_output(["git", "-C", root, *arguments], text=True, stderr=subprocess.DEVNULL).strip()
 
-    with suppress(OSError, subprocess.CalledProcessError, KeyError, ValueError):
+    with suppress(OSError, subprocess.CalledProcessError):
         if not (root / ".git").exists():
-            origin = metadata.distribution(PACKAGES["fedsim"]).read_text("direct_url.json")
-            return str(json.loads(origin or "{}")["vcs_info"]["commit_id"])
+            return (root / COMMIT_FILE).read_text()
         edits = git("diff", "--name-only", "HEAD", "--", "fedsim", "clients", "strategies", "scenarios", ":!*.jsonl")
         return git("rev-parse", "HEAD") + "+edits" * bool(edits)
     return ""

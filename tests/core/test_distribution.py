@@ -58,6 +58,9 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
         if (ROOT / name).exists():
             (destination / "checkout" / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, destination / "checkout" / name, follow_symlinks=False)
+    git = ["git", "-C", destination / "checkout", "-c", "user.name=test", "-c", "user.email=test@example.org"]
+    subprocess.run([*git, "init", "-q"], check=True)
+    subprocess.run([*git, "commit", "-q", "--allow-empty", "--no-gpg-sign", "-m", "Start"], check=True)
     archive = build("build_sdist", destination / "checkout", destination)
     with tarfile.open(archive) as file:
         file.extractall(destination, filter="data")
@@ -98,6 +101,9 @@ def test_a_wheel_from_the_source_distribution_runs_by_itself(source: Path, tmp_p
     assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=env, text=True).strip() == str(
         compiler == "cc"
     )
+    commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=source.parent / "checkout")
+    code = "from fedsim.system.versions import read_commit; print(read_commit())"
+    assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=env) == commit
     old = [sys.executable, "-c", "from strategies.fedavg import FedAvg; from clients import kernels"]
     done = subprocess.run(old, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=500, check=False)
     assert (done.returncode, done.stderr.count("DeprecationWarning")) == (0, 2), done.stderr
