@@ -24,7 +24,6 @@ from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.hooks.local_buffers import add_read_only_buffers
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.lanes.batching import Lane, LazyLaneTrainingResults
-from fedsim.clients.kernels.native import sums as native_sums
 from fedsim.clients.lane_orders import TrainedLanes
 from fedsim.clients.memory import Memory
 from fedsim.clients.personal.prediction import create_predictor
@@ -418,8 +417,8 @@ class PreparedTrainingTask:
         """What the clients have sent so far."""
         # In a buffered step, the same clients can train several times.
         keeps_lanes = self.task.is_trial and self.hooks.start_rounds is None and self.node.store.states is None
-        add_rows = None if self.node.trainer.kernel_choice.native is None else native_sums.add_rows
-        return ReplyParts(self.task, RunningSums(self.hooks, add_rows), [] if keeps_lanes else None)
+        sums = RunningSums(self.hooks, self.node.trainer.kernel_choice.add_rows)
+        return ReplyParts(self.task, sums, [] if keeps_lanes else None)
 
     def add_next_lanes(self, count: int) -> None:
         """Add the next `count` lanes to the reply, so that their updates can be freed before the task ends."""

@@ -18,7 +18,6 @@ from fedsim.clients import gpu
 from fedsim.clients.custom.flat_vector_module import describe_nonfinite_entries
 from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.native.sums import compute_squared_norms
 from fedsim.clients.lane_orders import LaneOrder, TrainedLanes
 from fedsim.clients.training import Trainer
 from fedsim.clients.training_timeout import ClientTimeoutError, enforce_deadline
@@ -232,10 +231,7 @@ class UpdateValidatingTrainer:
             deltas[np.isin(lane.clients, nan_clients)] = np.nan
         # float64 holds the square of any float32, so a squared norm is finite if and only if the update is.
         # From a GPU only one number per client is downloaded.
-        if self.trainer.kernel_choice.native is None:
-            squares = np.asarray(np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64))
-        else:
-            squares = compute_squared_norms(deltas)
+        squares = self.trainer.kernel_choice.compute_squared_norms(deltas)
         square = float(squares.sum())
         if lane.buffers is not None or not isfinite(square):
             lane, squares = self._keep_finite_updates(lane, squares)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
@@ -17,8 +19,10 @@ from fedsim.clients.kernels.convnets.convnet_tracing import TracedLayerSequence,
 from fedsim.clients.kernels.convnets.convolution import ConvolutionSpeedups, find_convolution_speedups
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult
 from fedsim.clients.kernels.lanes.stateful_layers import LaneLayers
+from fedsim.clients.kernels.native import sums as native_sums
 from fedsim.clients.kernels.native.plan import NativePlan
 from fedsim.core import LocalTrainingConfig
+from fedsim.core.aggregation_requests import AddRows, Vector, add_weighted_rows
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.models import Model
 from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
@@ -75,6 +79,17 @@ class KernelChoice:
     def is_sequential(self) -> bool:
         """Whether clients train one at a time."""
         return self.kernel in ("sequential", "native") or (self.kernel in TUNED_KERNELS and self.lane_size == 1)
+
+    @property
+    def add_rows(self) -> AddRows:
+        """The function that adds this kernel's weighted updates to a float64 sum."""
+        return add_weighted_rows if self.native is None else native_sums.add_rows
+
+    def compute_squared_norms(self, updates: npt.NDArray[np.float32]) -> Vector:
+        """Return each update's squared norm in float64."""
+        if self.native is None:
+            return np.asarray(np.einsum("ij,ij->i", updates, updates, dtype=np.float64))
+        return native_sums.compute_squared_norms(updates)
 
 
 def choose_kernel(
