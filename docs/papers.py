@@ -137,6 +137,7 @@ def build_pages() -> dict[str, str]:
     blocks = {
         "published": _format_published(recorded),
         "headline numbers": _format_published(recorded, headline=True),
+        "unpublished": _format_unpublished(recorded),
         "origins": _format_origins(recorded),
         "fedvarp": figure if FEDVARP in recorded else f"`{FEDVARP}` has not been run, so there are no curves.",
         "results": _format_benchmark(recorded.get(BENCHMARK)),
@@ -194,6 +195,18 @@ def _format_published(results: Mapping[str, Result], *, headline: bool = False) 
             )
     header = ("source", "entry", "published", "fedsim", "verdict", "tolerance", "seeds", "time", "card")
     return _format_table(header[:5], [row[:5] for row in rows[:8]]) if headline else _format_table(header, rows)
+
+
+def _format_unpublished(results: Mapping[str, Result]) -> str:
+    """Format the entries that ran in the cards without a published value."""
+    parts = []
+    for name, source in SOURCES.items():
+        if name in results and not results[name]["published"]:
+            entries = {run["entry"] for run in results[name]["runs"]}
+            (table,) = (table for table in results[name]["tables"] if table["metric"] == "summary")
+            rows = [row for row in table["rows"] if row[0] in entries]
+            parts.append(_format_saved_table(table | {"title": f"{source}: {name}", "rows": rows}))
+    return "\n".join(parts)
 
 
 def _format_value(metric: str, value: object) -> str:
