@@ -118,6 +118,8 @@ class ComparedRun:
     label: str
     seed: int
     outcome: RunResult
+    on_validation: bool = False
+    """Whether this is a tuning trial, whose `test_` metrics are measured on held-out training data."""
 
 
 @dataclass(frozen=True)

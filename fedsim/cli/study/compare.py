@@ -245,4 +245,4 @@ def print_failed_or_empty_runs(comparison: Comparison, setting: str = "") -> Non
 
 def print_run_result(entry: ComparedRun) -> None:
     """Print one line with a finished run's seed, strategy, status and final metrics."""
-    print_run_outcome(f"seed {entry.seed}  {entry.label}", entry.outcome)
+    print_run_outcome(f"seed {entry.seed}  {entry.label}", entry.outcome, on_validation=entry.on_validation)

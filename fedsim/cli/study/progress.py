@@ -27,11 +27,13 @@ def exit_on_interrupt_signal() -> Iterator[None]:
         raise typer.Exit(stop.exit_code) from None
 
 
-def print_run_outcome(label: str, outcome: RunResult) -> None:
+def print_run_outcome(label: str, outcome: RunResult, *, on_validation: bool = False) -> None:
     """Print a run's label, status and final metrics on one line."""
     from fedsim.metrics.registry import get_display_name
 
     final = "  ".join(f"{get_display_name(name)} {value:.4g}" for name, value in outcome.main_metrics.items())
+    if on_validation:
+        final = final.replace("test ", "validation ")
     reused_note = " (finished before)" if outcome.was_reused else ""
     typer.echo(f"{label}  {outcome.status}{reused_note}  {final}".rstrip())
 

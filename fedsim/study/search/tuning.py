@@ -285,7 +285,8 @@ def _reject_untunable_keys(
             if all(lacking):
                 holders = (_get_by_dotted_key(scenario, section) for scenario in scenarios.values())
                 known = {name for config in holders if is_dataclass(config) for name in _list_config_keys(config)}
-                problems.append(f"--tune {key}: none of the methods has such an option{did_you_mean(last, known)}")
+                hint = did_you_mean(last, known) or f"; choose from {', '.join(sorted(known - {'name'}))}" * bool(known)
+                problems.append(f"--tune {key}: none of the methods has such an option{hint}")
             else:
                 problems.append(f"--tune {key}: every strategy with this option sets it explicitly; remove it there")
     if problems:
@@ -319,14 +320,16 @@ def run_grid_search(
     runs = [item for _, item in plan]
 
     def start(finished: dict[int, RunResult], jobs: JobsByIndex) -> None:
-        reused = sum(outcome.status != NOT_RUN for outcome in finished.values())
-        reused_note = f", {reused} of them finished before" if reused else ""
-        if reused or jobs:
-            runner.report(f"tuning {', '.join(grid.request.all_axes)}: {reused + len(jobs)} runs{reused_note}")
+        reused = [index for index, outcome in finished.items() if outcome.status != NOT_RUN]
+        reused_note = f", {len(reused)} of them finished before" if reused else ""
+        if selected := [*reused, *jobs]:
+            keys = (key for key in grid.request.all_axes if any(key in plan[index][0].values for index in selected))
+            runner.report(f"tuning {', '.join(keys)}: {len(selected)} runs{reused_note}")
 
     def record(index: int, outcome: RunResult) -> None:
         point, run = plan[index]
-        on_result(ComparedRun(f"{point.label}, {format_settings(point.values)}", run.scenario.seed, outcome))
+        label = f"{point.label}, {format_settings(point.values)}"
+        on_result(ComparedRun(label, run.scenario.seed, outcome, on_validation=grid.validation_fraction is not None))
 
     outcomes = replace(runner, folder=runner.folder / TUNING_FOLDER).run(runs, start, record)
     _raise_if_runs_failed(plan, outcomes)
