@@ -260,3 +260,18 @@ def _format_caption(comparison: Comparison) -> str:
 
 def _format_tex_row(cells: list[str]) -> str:
     return " & ".join(cells) + r" \\"
+
+
+def fit_tabular_to_line(tabular: list[str]) -> str:
+    """Wrap the lines of a LaTeX `tabular`, so that it takes a smaller font if it is wider than the line."""
+    lines = [
+        r"% Needs \usepackage{booktabs} in the preamble.",
+        r"\begingroup",
+        r"\def\results{%",
+        "\n".join(tabular) + "}%",
+        r"\def\iftoowide#1{\sbox0{\results}\ifdim\wd0>\linewidth#1\fi}%",
+        r"\iftoowide{\setlength{\tabcolsep}{4pt}}\iftoowide{\small}\iftoowide{\footnotesize}%",
+        r"\iftoowide{\scriptsize}\iftoowide{\setlength{\tabcolsep}{2.5pt}}\iftoowide{\tiny}%",
+        r"\results\endgroup",
+    ]
+    return "\n".join(lines) + "\n"

@@ -23,10 +23,11 @@ from fedsim.analysis.cards.summary import (
     read_values,
 )
 from fedsim.analysis.comparison import Comparison, build_comparison_tables, list_time_and_update_count_tables
-from fedsim.analysis.figures import ForestPlot, MetricSubplot
+from fedsim.analysis.figures import AxisOptions, ForestPlot, MetricSubplot
 from fedsim.analysis.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.run_result import NOT_RUN
 from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval
+from fedsim.metrics.registry import get_display_name
 from fedsim.scenario.card import Card, PublishedResult
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, describe_metric_and_round
 
@@ -117,7 +118,10 @@ class PaperReproductionResult:
             return self.comparison.panels
         metric = self.card.shown_columns[0]
         curves = {setting: comparison.curves(metric, band="none") for setting, comparison in self.comparisons.items()}
-        return [MetricSubplot(setting, bands, metric) for setting, bands in curves.items() if bands]
+        y = AxisOptions(get_display_name(metric))
+        return [
+            MetricSubplot(setting, bands, metric, setting=setting, y=y) for setting, bands in curves.items() if bands
+        ]
 
     @property
     def claims_table(self) -> TextTable:

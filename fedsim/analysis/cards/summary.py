@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from math import nan
@@ -14,7 +15,7 @@ from fedsim.analysis.paired_statistics import (
     compute_median_rounds_to_target,
     compute_t_confidence_interval,
 )
-from fedsim.analysis.paper_table import escape_latex
+from fedsim.analysis.paper_table import escape_latex, fit_tabular_to_line
 from fedsim.analysis.run_result import NOT_RUN, SUCCESS_STATUSES
 from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval, format_number
 from fedsim.metrics.registry import get_display_name, get_metric_or_placeholder
@@ -98,7 +99,7 @@ def _format_cell(comparison: Comparison, column: str, label: str, records: Seque
 def _count_runs(comparison: Comparison, label: str) -> str:
     statuses = (run.outcome.status for run in comparison.entries if run.label == label)
     counts = Counter("" if status in SUCCESS_STATUSES else f" {status}" for status in statuses)
-    return ", ".join(f"{count}{status}" for status, count in sorted(counts.items()))
+    return " + ".join(f"{count}{status}" for status, count in sorted(counts.items()))
 
 
 def _name_winner(card: Card, comparison: Comparison, paired: Paired) -> str:
@@ -131,18 +132,23 @@ def build_chosen_settings_table(comparisons: dict[str, Comparison]) -> TextTable
 
 
 def format_as_latex(tables: Sequence[TextTable]) -> str:
-    """Return tables with the same header as one `tabular` for booktabs, with a block for each."""
+    """Return summary tables as the blocks of a `tabular`. Columns that would not fit a page get further ones."""
+    *values, seeds = range(1, len(tables[0].header))
+    parts = [[*values[:3], seeds], *(values[start : start + 5] for start in range(3, len(values), 5))]
+    return "\\par\\medskip\n".join("\\noindent\n" + _format_tabular(tables, columns) for columns in parts)
 
+
+def _format_tabular(tables: Sequence[TextTable], columns: Sequence[int]) -> str:
     def escape(text: str) -> str:
         return r"$\pm$".join(escape_latex(part) for part in text.split("±"))
 
     def format_row(cells: Sequence[str]) -> str:
+        values = (re.sub(r"(?<!\w)-(?=\d)", "$-$", escape(cells[column])) for column in columns)
         # After a line break, LaTeX would take a leading [ or * for an option.
-        return "{}" * cells[0].startswith(("[", "*")) + " & ".join(map(escape, cells)) + r" \\"
+        return "{}" * cells[0].startswith(("[", "*")) + " & ".join([escape(cells[0]), *values]) + r" \\"
 
-    width = len(tables[0].header)
-    lines = [rf"\begin{{tabular}}{{l{'r' * (width - 1)}}}", r"\toprule", format_row(tables[0].header)]
+    lines = [rf"\begin{{tabular}}{{l{'r' * len(columns)}}}", r"\toprule", format_row(tables[0].header)]
     for table in tables:
-        lines += [r"\midrule", rf"\multicolumn{{{width}}}{{l}}{{\emph{{{escape(table.title)}}}}} \\"]
+        lines += [r"\midrule", rf"\multicolumn{{{1 + len(columns)}}}{{l}}{{\emph{{{escape(table.title)}}}}} \\"]
         lines += map(format_row, table.rows)
-    return "\n".join([*lines, r"\bottomrule", r"\end{tabular}", ""])
+    return fit_tabular_to_line([*lines, r"\bottomrule", r"\end{tabular}"])

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.main_table.model import WORSE, Cell, MainTable
 from fedsim.analysis.main_table.values import UNREACHED
-from fedsim.analysis.paper_table import escape_latex, escape_markdown
+from fedsim.analysis.paper_table import escape_latex, escape_markdown, fit_tabular_to_line
 from fedsim.analysis.run_set import METHOD, format_key_value, shorten_key
 from fedsim.analysis.tables import TextTable
 from fedsim.core import ScenarioError
@@ -175,9 +175,7 @@ def _format_latex_cell(cell: CellText, widest_mark: str) -> str:
 def format_as_latex(table: MainTable) -> str:
     """Return a `tabular` that needs only booktabs. It takes a smaller font if it is wider than the line."""
     stub, header = len(table.row_keys), list(_list_header_rows(table))
-    lines = [f"% {escape_latex(note)}" for note in table.notes]
-    lines += [r"% Needs \usepackage{booktabs} in the preamble.", r"\begingroup", r"\def\results{%"]
-    lines += [rf"\begin{{tabular}}{{@{{}}{'l' * stub}{'c' * len(header[-1])}}}", r"\toprule"]
+    lines = [rf"\begin{{tabular}}{{@{{}}{'l' * stub}{'c' * len(header[-1])}}}", r"\toprule"]
     for spans in header[:-1]:
         cells = [rf"\multicolumn{{{width}}}{{c}}{{{escape_latex(text)}}}" for text, width in spans]
         rules, start = "", stub + 1
@@ -198,13 +196,8 @@ def format_as_latex(table: MainTable) -> str:
         names = ["" if place[: k + 1] == previous[: k + 1] else escape_latex(name) for k, name in enumerate(place)]
         lines.append(_join_latex_row([*names, *map(_format_latex_cell, row, marks)]))
         previous = place
-    lines += [r"\bottomrule", r"\end{tabular}}%", r"\def\iftoowide#1{\sbox0{\results}\ifdim\wd0>\linewidth#1\fi}%"]
-    lines += [
-        r"\iftoowide{\setlength{\tabcolsep}{4pt}}\iftoowide{\small}\iftoowide{\footnotesize}%",
-        r"\iftoowide{\scriptsize}\iftoowide{\setlength{\tabcolsep}{2.5pt}}\iftoowide{\tiny}%",
-        r"\results\endgroup",
-    ]
-    return "\n".join(lines) + "\n"
+    notes = "".join(f"% {escape_latex(note)}\n" for note in table.notes)
+    return notes + fit_tabular_to_line([*lines, r"\bottomrule", r"\end{tabular}"])
 
 
 def _join_latex_row(cells: Sequence[str]) -> str:
