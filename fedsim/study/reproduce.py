@@ -33,7 +33,7 @@ from fedsim.scenario.yaml_tree import (
     find_yaml_node_or_ancestor,
     yaml_node_to_python_value,
 )
-from fedsim.study.cards.added_methods import add_methods, check_method_runs, fit_grid_to_budget
+from fedsim.study.cards.added_methods import add_methods, check_method_runs, fit_grid_to_budget, scale_server_rates
 from fedsim.study.cards.journal import CardJournal, Part
 from fedsim.study.cards.provenance import DataHashes
 from fedsim.study.cards.provenance import compute_dataset_sha256 as compute_dataset_sha256
@@ -242,13 +242,7 @@ def reproduce(
     card = _get_scenario_card(plain)
     scenario = add_methods(plain, add, report)
     added = [*get_compared_methods_by_label(scenario)][len(get_compared_methods_by_label(plain)) :]
-    study = plan_comparison(
-        scenario,
-        resolve_seeds(card.seeds if seeds is None else seeds, scenario.seed),
-        card.baseline,
-        None if card.target is None else TargetMetricValue(card.target.metric, card.target.value),
-        _plan_tuning(card, added, tune, _list_keys(overrides)),
-    )
+    study = plan_card(scenario, seeds, added=added, tune=tune, overrides=overrides)
     runs = study.list_runs()
     folder = Path("runs", "cards", f"{path.stem}-quick" if quick else path.stem) if out is None else resolve_path(out)
     journal = CardJournal(
@@ -295,8 +289,27 @@ def reproduce(
     return result
 
 
+def plan_card(
+    scenario: Scenario,
+    seeds: int | Sequence[int] | None = None,
+    *,
+    added: Sequence[str] = (),
+    tune: Sequence[str] = (),
+    overrides: Overrides = (),
+) -> ComparisonPlan:
+    """Return the comparison that a card runs. The entries in `added` try the grid in `tune`."""
+    card = _get_scenario_card(scenario)
+    return plan_comparison(
+        scenario,
+        resolve_seeds(card.seeds if seeds is None else seeds, scenario.seed),
+        card.baseline,
+        None if card.target is None else TargetMetricValue(card.target.metric, card.target.value),
+        _plan_tuning(scenario, added, tune, _list_keys(overrides)),
+    )
+
+
 def _plan_tuning(
-    card: Card, added: Sequence[str], tune: Sequence[str], fixed: set[str]
+    scenario: Scenario, added: Sequence[str], tune: Sequence[str], fixed: set[str]
 ) -> HyperparameterTuningOptions | None:
     """Return the grid of each entry. A key that `--set` has `fixed` keeps its value."""
     own = HyperparameterTuningOptions.from_options(tune)
@@ -306,13 +319,14 @@ def _plan_tuning(
     def free(values: Mapping[str, Any]) -> dict[str, Any]:
         return {key: value for key, value in values.items() if key not in fixed}
 
-    tuning = card.tune or CardTuning(grid={})
+    tuning = _get_scenario_card(scenario).tune or CardTuning(grid={})
     grids = {
         label: free(fit_grid_to_budget(grid, tuning.grid, f"card.tune.entries.{label}"))
         for label, grid in tuning.entries.items()
     }
-    if own is not None:
-        grids |= {label: dict(fit_grid_to_budget(own.axes, free(tuning.grid))) for label in added}
+    for label in added:
+        default = scale_server_rates(free(tuning.grid), scenario, label)
+        grids[label] = dict(default if own is None else fit_grid_to_budget(own.axes, default))
     options = HyperparameterTuningOptions(free(tuning.grid), tuning.seeds, tuning.metric, grids, free(tuning.trials))
     return options if options.all_axes else None
 

@@ -11,16 +11,19 @@ from typing import Any
 import numpy as np
 import pytest
 
+from fedsim.analysis.cards.records import read_records
 from fedsim.analysis.comparison import Comparison
 from fedsim.cards import splits
 from fedsim.cli import main
 from fedsim.data.sources import get_catalog as sources
 from fedsim.scenario import from_dict
 from fedsim.study.cards.added_methods import fit_grid_to_budget
+from fedsim.study.cards.provenance import hash_protocol
 from fedsim.study.reproduce import (
     hash_data_by_seed,
     list_builtin_cards,
     load_paper_reproduction_card,
+    plan_card,
     read_card_section,
 )
 from fedsim.study.strategy_lists import get_compared_methods_by_label
@@ -214,6 +217,24 @@ def stand_ins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_every_card_loads_in_both_forms() -> None:
     for name in list_builtin_cards():
         assert load_paper_reproduction_card(name).name == name
+
+
+@pytest.mark.usefixtures("stand_ins")
+def test_shipped_results_have_the_protocols_of_their_cards():
+    """Otherwise the pages show stale numbers, and `--add` trains every baseline again."""
+    files = sorted((list_builtin_cards()["rare-clients"].parent / "results").glob("*.jsonl"))
+    assert files
+    for file in files:
+        records = read_records(file).values()
+        assert {len(record.commit) for record in records} == {40}, file.name
+        saved = json.loads((Path(__file__).parents[2] / f"docs/cards/{file.stem}.json").read_text())
+        assert sorted(run["protocol"] for run in saved["runs"]) == sorted(record.protocol for record in records)
+        scenario = load_paper_reproduction_card(file.stem)
+        # For these two kinds of card, the protocol includes files of which only stand-ins are here.
+        if scenario.card.files is None and scenario.data.dataset != "heart-disease":
+            # A tuned run's scenario follows from its trials.
+            fixed = {record.protocol for record in records if record.trial or not scenario.card.tune}
+            assert fixed <= set(map(hash_protocol, plan_card(scenario).list_runs())), file.name
 
 
 @pytest.mark.usefixtures("stand_ins")

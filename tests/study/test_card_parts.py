@@ -10,9 +10,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from fedsim.analysis.cards.summary import format_as_latex
+from fedsim.analysis.tables import TextTable
 from fedsim.cli import main
+from fedsim.study.cards.added_methods import add_methods
 from fedsim.study.cards.progress import Progress
-from fedsim.study.reproduce import reproduce
+from fedsim.study.reproduce import load_paper_reproduction_card, plan_card, reproduce
 
 pytestmark = pytest.mark.slow
 
@@ -146,6 +149,62 @@ def test_added_copy_of_a_baseline_gets_its_row_and_nothing_else_is_trained(shipp
     printed = capsys.readouterr()
     assert "Mine & " in printed.out
     assert printed.err.index("expected time") < printed.err.index(" left")
+    assert printed.out.count("completed  validation accuracy") == printed.out.count("completed  test accuracy") == 2
+
+
+def plan_added(method, *overrides, tune=()):
+    """Return the strategies of an added method's trials, and the messages."""
+    messages = []
+    scenario = add_methods(load_paper_reproduction_card("tiny.yaml", overrides), [method], messages.append)
+    label = scenario.origin.variants[-1].name
+    runs = plan_card(scenario, added=[label], tune=tune).list_runs()
+    return [run.scenario.strategy for run in runs if run.entry == label and run.trial], "\n".join(messages)
+
+
+@pytest.mark.parametrize(
+    ("method", "weighted", "weights", "is_reported"),
+    [
+        ("./mine.py:Mine", 2, "examples", True),
+        ("fedavg:weights=uniform", 2, "uniform", False),
+        ("fedavg", 1, "uniform", False),
+        ("krum:f=0", 2, "uniform", True),
+    ],
+)
+def test_added_method_minimizes_what_all_entries_do(shipped, method, weighted, weights, is_reported):
+    overrides = [f"compare.{k}.strategy={{name: fedstale, weights: examples}}" for k in range(weighted)]
+    strategies, messages = plan_added(method, *overrides)
+    assert {strategy.weights for strategy in strategies} == {weights}
+    assert ("weights: examples" in messages) == is_reported
+
+
+@pytest.mark.parametrize(
+    ("method", "tune", "rates"),
+    [("fedau", (), {1, 2}), ("fedyogi", (), {0.01, 0.02}), ("fedyogi", ["server_lr=3,4"], {3, 4})],
+)
+def test_server_rates_follow_the_added_methods_default(shipped, method, tune, rates):
+    strategies, _ = plan_added(method, "card.tune.grid={client.lr: [1], strategy.server_lr: [1, 2]}", tune=tune)
+    assert {strategy.server_lr for strategy in strategies} == rates
+
+
+def test_a_table_as_wide_as_the_benchmarks_fits_the_page_in_pdflatex(tmp_path):
+    cells = {
+        "": "FedAvg with 1/p (oracle)",
+        "test accuracy": "0.5123 ± 0.012",
+        "difference to FedAvg": "-0.00123 [-0.0123, +0.00987]",
+        "rarest tenth": "0.4123 ± 0.061",
+        "rounds to 0.45": "> 1000",
+        "MB sent": "4,960.1",
+        "MB stored": "25.3",
+        "squared bias": "1.2e-05",
+        "variance": "0.0034",
+        "seeds": "4 + 1 diverged",
+    }
+    latex = format_as_latex([TextTable("unequal", tuple(cells), (tuple(cells.values()),))])
+    assert all(name in latex for name in cells)
+    page = rf"\documentclass{{article}}\usepackage{{booktabs}}\begin{{document}}{latex}\end{{document}}"
+    (tmp_path / "paper.tex").write_text(page)
+    command = ["pdflatex", "-interaction=nonstopmode", "-halt-on-error", "paper.tex"]
+    assert "Overfull" not in subprocess.check_output(command, cwd=tmp_path, text=True)
 
 
 @pytest.mark.full
@@ -177,7 +236,8 @@ def test_diverged_runs_are_recorded_and_reported(shipped):
 @pytest.mark.parametrize(
     ("options", "named"),
     [
-        ("--add ./mine.py:Broken", "ZeroDivisionError"),
+        ("--add ./mine.py:Broken", "return 1 / 0"),
+        ("--add fedprox --tune mu=1", "proximal_mu"),
         ("--add ./mine.py:Absent", "--add Absent"),
         ("--add fedavgg", "--add fedavgg"),
         ("--add fedau --tune cutoff=5,50", "--tune"),

@@ -33,11 +33,15 @@ def reproduce(
     out: Annotated[Path | None, typer.Option(help="Folder for all results; default runs/cards/NAME.")] = None,
     parallel: ParallelOption = None,
     overwrite: OverwriteStudyOption = False,
-    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the verdicts.")] = False,
+    quiet: Annotated[
+        bool, typer.Option("--quiet", "-q", help="Print only the verdicts, and the tables of --add.")
+    ] = False,
     device: DeviceOption = None,
     add: Annotated[
         list[str] | None,
-        typer.Option(metavar="METHOD", help="Add a method, such as ./mine.py:MyRule or fedprox:proximal_mu=0.1."),
+        typer.Option(
+            metavar="METHOD", help="Add a method, such as ./mine.py:MyRule or fedprox:proximal_mu=0.1. Repeatable."
+        ),
     ] = None,
     tune: Annotated[
         list[str] | None,
@@ -107,7 +111,7 @@ def reproduce(
         typer.echo(f"\n{(result.folder / TEX_FILE).read_text('utf-8')}")
     _print_claim_verdicts(result)
     if result.not_run:
-        typer.echo(f"\n{sum(map(len, result.not_run.values()))} runs were not run; {JSON_FILE} lists them")
+        typer.echo(f"\n{sum(map(len, result.not_run.values()))} compared runs are missing; {JSON_FILE} lists them")
     typer.echo(f"\n{result.folder}/: {', '.join((JSON_FILE, HTML_FILE, TEX_FILE, PNG_FILE, SVG_FILE))}")
     for setting, comparison in result.comparisons.items():
         print_failed_or_empty_runs(comparison, setting and f", {setting}")
@@ -126,9 +130,15 @@ def _print_claim_verdicts(result: PaperReproductionResult) -> None:
     form = ", quick version" if result.quick else ""
     typer.echo(f"\n{result.name}{form}: {result.card.title}")
     width = max(len(tested.verdict_text) for tested in result.claim_results)
+    untested = 0
     for tested, row in zip(result.claim_results, result.claims_table.rows, strict=True):
+        if result.not_run and not tested.difference.count and tested.verdict == "undecided":
+            untested += 1
+            continue
         typer.echo(f"  {tested.verdict_text:<{width}}  {tested.claim.says}")
         typer.echo(f"  {'':<{width}}  {row[4]}: {row[2]}, {row[3]} seeds")
+    if untested:
+        typer.echo(f"  no values for {untested} of {len(result.claim_results)} claims")
 
 
 def _print_available_cards() -> None:

@@ -11,8 +11,9 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from fedsim.core import ScenarioError
+from fedsim.core.config.serialization import serialize_config_value
 from fedsim.metrics import MetricsConfig
-from fedsim.scenario import Scenario, override, parse_yaml_text
+from fedsim.scenario import Scenario, Variant, override, parse_yaml_text
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.study.run_execution import PlannedRun
 from fedsim.study.runner import StudyRunner
@@ -26,22 +27,57 @@ from fedsim.study.strategy_lists import (
 from fedsim.system.signals import StopSignals
 
 _CHECKED_ROUNDS = 2
+_OBJECTIVE_OPTIONS = ("weights", "server_weight_decay")
+"""These options of a strategy say what is minimized, not how, so a fair comparison keeps them equal."""
+_SERVER_RATE = "strategy.server_lr"
 
 
 def add_methods(scenario: Scenario, methods: Sequence[str], report: Callable[[str], None]) -> Scenario:
     """Append methods, written as for `--strategies`, to a card's entries."""
+    shared = _find_shared_objective(scenario)
     for name, options in (method for text in methods for method in parse_strategies(text)):
         entry = _build_entry(name, options)
         while entry["name"] in get_compared_methods_by_label(scenario):
             entry["name"] += " (added)"
         try:
-            scenario = _append_entry(scenario, entry)
+            extended = _append_entry(scenario, entry)
         except ScenarioError:
             if scenario.probe is None:
                 raise
-            scenario = _append_entry(scenario, entry | {"probe": None})
+            entry["probe"] = None
+            extended = _append_entry(scenario, entry)
             report(f"{entry['name']} runs without the probe, which does not apply to it")
+        strategy = _list_strategies(extended)[entry["name"]]
+        for option, value in shared.items():
+            key = _qualify(option)
+            if key in entry or serialize_config_value(getattr(strategy, option, None)) == value:
+                continue
+            try:
+                extended = _append_entry(scenario, entry | {key: value})
+            except ScenarioError:
+                report(f"{entry['name']} cannot take `{option}: {value}`, which all of the card's entries have")
+            else:
+                entry[key] = value
+                report(f"{entry['name']} takes `{option}: {value}` from the card's entries")
+        scenario = extended
     return scenario
+
+
+def _list_strategies(scenario: Scenario) -> dict[str, Any]:
+    return {
+        label: entry.scenario.strategy if isinstance(entry, Variant) else entry
+        for label, entry in get_compared_methods_by_label(scenario).items()
+    }
+
+
+def _find_shared_objective(scenario: Scenario) -> dict[str, Any]:
+    strategies = _list_strategies(scenario).values()
+    shared = {}
+    for option in _OBJECTIVE_OPTIONS:
+        first, *others = (serialize_config_value(getattr(strategy, option, None)) for strategy in strategies)
+        if first and all(value == first for value in others):
+            shared[option] = first
+    return shared
 
 
 def _build_entry(name: str, options: dict[str, str]) -> dict[str, Any]:
@@ -70,6 +106,19 @@ def _append_entry(scenario: Scenario, entry: dict[str, Any]) -> Scenario:
         raise ScenarioError(problems or str(error)) from None
 
 
+def scale_server_rates(grid: CandidateValues, scenario: Scenario, label: str) -> CandidateValues:
+    """Scale the card's server rates by an entry's default rate over the first entry's.
+
+    An adaptive method, whose default is 0.01, learns nothing at FedAvg's rates.
+    """
+    rates = {name: getattr(type(one), "server_lr", None) for name, one in _list_strategies(scenario).items()}
+    own = rates[label]
+    first = next(iter(rates.values()))
+    if _SERVER_RATE not in grid or not own or not first or own == first:
+        return grid
+    return {**grid, _SERVER_RATE: tuple(float(f"{rate * own / first:.6g}") for rate in grid[_SERVER_RATE])}
+
+
 def fit_grid_to_budget(own: CandidateValues, default: CandidateValues, where: str = "--tune") -> CandidateValues:
     """Combine a method's own grid with the first key of the card's, and with as many of the others as fit.
 
@@ -91,9 +140,15 @@ def fit_grid_to_budget(own: CandidateValues, default: CandidateValues, where: st
 
 def check_method_runs(run: PlannedRun, signals: StopSignals) -> None:
     """Try two rounds in a temporary folder, so that a broken method fails before the study starts."""
+    from fedsim.engine.run.folder import ERROR_LOG
+
     short = replace(run.scenario, rounds=_CHECKED_ROUNDS, metrics=MetricsConfig(), checkpoint=None)
     with TemporaryDirectory(prefix="fedsim-") as folder:
         runner = StudyRunner(Path(folder), 1, lanes=False, overwrite=False, signals=signals, on_progress=None)
         (result,) = runner.run([replace(run, scenario=short)], lambda *_: None, lambda *_: None)
-    if result.status == "failed":
-        raise ScenarioError(f"--add {run.entry}: {result.error}")
+        if result.status == "failed":
+            message = f"--add {run.entry}: {result.error}"
+            # The message points to this file, which is about to be deleted.
+            if (log := result.folder / ERROR_LOG).exists():
+                message = message.replace(f"in {log}", "below") + "\n" + log.read_text("utf-8").rstrip()
+            raise ScenarioError(message)

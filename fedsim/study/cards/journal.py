@@ -83,7 +83,7 @@ class CardJournal:
         if quoted := len(runs) - reasons.total():
             self.report(f"quoting {quoted} runs of the baselines from the shipped results")
         for reason, count in reasons.items():
-            self.report(f"training {count} runs of the baselines again: {reason}")
+            self.report(f"training {count} runs of the baselines, unless they have finished here: {reason}")
 
     def announce(self, runs: Sequence[PlannedRun], round_s: float, cores: int, *, overwrite: bool) -> None:
         """Report the expected time, given the seconds that a round takes on one core."""
