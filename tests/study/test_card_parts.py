@@ -152,6 +152,16 @@ def test_added_copy_of_a_baseline_gets_its_row_and_nothing_else_is_trained(shipp
     assert printed.out.count("completed  validation accuracy") == printed.out.count("completed  test accuracy") == 2
 
 
+@pytest.mark.ray
+@pytest.mark.full
+def test_added_method_trains_on_a_cluster_beside_the_quoted_baselines(shipped, cluster):
+    result, messages = run(f"engine.address={cluster}", add=["./mine.py:Mine"], only=["often"])
+    assert cluster in messages
+    assert list_trained() == ["mine"] * 4
+    plain, _, mine = result.summary_tables[0].rows
+    assert [mine[1], *mine[3:]] == [plain[1], *plain[3:]]
+
+
 def plan_added(method, *overrides, tune=()):
     """Return the strategies of an added method's trials, and the messages."""
     messages = []
