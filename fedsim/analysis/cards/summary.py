@@ -134,7 +134,8 @@ def build_chosen_settings_table(comparisons: dict[str, Comparison]) -> TextTable
 def format_as_latex(tables: Sequence[TextTable]) -> str:
     """Return summary tables as the blocks of a `tabular`. Columns that would not fit a page get further ones."""
     *values, seeds = range(1, len(tables[0].header))
-    parts = [[*values[:3], seeds], *(values[start : start + 5] for start in range(3, len(values), 5))]
+    first = len(values) if len(values) <= 3 else 2
+    parts = [[*values[:first], seeds], *(values[start : start + 6] for start in range(first, len(values), 6))]
     return "\\par\\medskip\n".join("\\noindent\n" + _format_tabular(tables, columns) for columns in parts)
 
 
