@@ -119,7 +119,9 @@ def draw_curves(result: Result, files: Sequence[Path], path: Path) -> None:
                 (lines[label],) = axes.plot(rounds, 100 * accuracy, color=f"C{index}", linewidth=1.2)
                 for point in result["published"]:
                     if (point["of"], point["metric"]) == (label, "test_accuracy"):
-                        axes.plot(point["at"] or rounds[-1], 100 * point["value"], "o", color=f"C{index}", mfc="white")
+                        # Some published points coincide, so each entry has its own shape.
+                        style = f"C{index}{'so^v'[index % 4]}"
+                        axes.plot(point["at"] or rounds[-1], 100 * point["value"], style, mfc="none")
         axes.set(title=setting, xlabel="round")
         axes.grid(alpha=0.3)
     panels[0].set_ylabel("test accuracy (%)")
@@ -132,7 +134,7 @@ def build_pages() -> dict[str, str]:
     results = [json.loads(path.read_text()) for path in sorted(SAVED_RESULTS.glob("*.json"))]
     recorded = {result["card"]: result for result in results if "runs" in result}
     figure = (
-        f"![Test accuracy by round](../figures/{FEDVARP}.png)\n\n*Lines are fedsim's means, and circles the paper's.*"
+        f"![Test accuracy by round](../figures/{FEDVARP}.png)\n\n*Lines are fedsim's means, and markers the paper's.*"
     )
     blocks = {
         "published": _format_published(recorded),

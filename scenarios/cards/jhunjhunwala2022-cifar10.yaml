@@ -94,5 +94,5 @@ card:
     - {says: FedVARP needs fewer rounds than FedAvg, metric: rounds_to_target, of: fedvarp, below: fedavg}
     - {says: FedVARP has a higher final accuracy than FedAvg, of: fedvarp, above: fedavg}
     - {says: FedVARP needs fewer rounds than MIFA, metric: rounds_to_target, of: fedvarp, below: mifa}
-  hours: {full: 2.5, quick: 0.08}
+  hours: {full: 1.0, quick: 0.08}
   quick: {rounds: 30, card.target.value: 0.2, card.tune: null}

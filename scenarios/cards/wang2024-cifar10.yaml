@@ -65,5 +65,5 @@ card:
     - {says: FedAU beats FedVARP, of: "fedau, K = 50", above: fedvarp}
     - {says: FedAU beats MIFA, of: "fedau, K = 50", above: mifa}
     - {says: FedAU is within one percentage point of weighting by the true probabilities, of: "fedau, K = 50", within: known p, by: 0.01}
-  hours: {full: 10, quick: 0.12}
+  hours: {full: 5, quick: 0.12}
   quick: {rounds: 20, evaluate.every: 5, card.seeds: 2, card.last: 2}
