@@ -118,7 +118,7 @@ class ComparedRun:
     label: str
     seed: int
     outcome: RunResult
-    on_validation: bool = False
+    on_validation: bool = field(default=False, kw_only=True)
     """Whether this is a tuning trial, whose `test_` metrics are measured on held-out training data."""
 
 
