@@ -136,7 +136,7 @@ def _print_claim_verdicts(result: PaperReproductionResult) -> None:
             untested += 1
             continue
         typer.echo(f"  {tested.verdict_text:<{width}}  {tested.claim.says}")
-        typer.echo(f"  {'':<{width}}  {row[4]}: {row[2]}, {row[3]} seeds")
+        typer.echo(f"  {'':<{width}}  {row[4]}: {row[2]}, {row[3]} seed{'s' * (row[3] != '1')}")
     if untested:
         typer.echo(f"  no values for {untested} of {len(result.claim_results)} claims")
 
