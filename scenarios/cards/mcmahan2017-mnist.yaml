@@ -60,5 +60,5 @@ card:
       below: 664
     - {says: IID batches of 50 need at most 144 rounds, metric: rounds_to_target, of: "iid, B = 50", below: 144}
     - {says: two shards in batches of 50 need at most 1183 rounds, metric: rounds_to_target, of: "two shards, B = 50", below: 1183}
-  hours: {full: 0.3, quick: 0.03}
+  hours: {full: 0.09, quick: 0.03}
   quick: {rounds: 60, card.seeds: 2, card.tune: null}
