@@ -43,7 +43,7 @@ card:
       the released main.py unpacks MNIST's test and training loaders in swapped order, so the published values may be
       accuracies on the training images. The tolerance applies to the test images, and client_accuracy_mean, which is
       measured on the training images, stands beside it
-  seeds: 1
+  seeds: 3
   published:
     - {of: fedavg, value: 0.9669, at: best, tolerance: 0.01, where: table 1}
     - {of: fedrs, value: 0.9667, at: best, tolerance: 0.01, where: table 1}
@@ -58,5 +58,5 @@ card:
     - {says: FedRS reaches the published 96.67%, of: fedrs, at: best, within: 0.9667, by: 0.01}
     - {says: FedLC reaches the published 95.59%, of: fedlc, at: best, within: 0.9559, by: 0.01}
     - {says: FedNTD reaches the published 96.67%, of: fedntd, at: best, within: 0.9667, by: 0.01}
-  hours: {full: 0.4, quick: 0.02}
-  quick: {rounds: 2}
+  hours: {full: 0.6, quick: 0.02}
+  quick: {rounds: 2, card.seeds: 1}
