@@ -38,10 +38,10 @@ card:
     - the published value is the best of 2,000 rounds, so the best of these 60 is a lower bound
     - the split of the pooled 70,000 images is computed from the authors' seed; the initial model is drawn from ours
     - the learning rate is the default of the authors' code
-  seeds: 1
+  seeds: 3
   published:
     - {of: fedper, metric: personal_accuracy_mean, at: best, value: 0.9744, spread: 0.0006, tolerance: 0.005, where: benchmark}
   claims:
     - {says: FedPer reaches the published 97.44%, metric: personal_accuracy_mean, of: fedper, at: best, within: 0.9744, by: 0.005}
-  hours: {full: 0.5, quick: 0.02}
-  quick: {rounds: 1}
+  hours: {full: 0.35, quick: 0.02}
+  quick: {rounds: 1, card.seeds: 1}
