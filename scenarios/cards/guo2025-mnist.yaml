@@ -43,6 +43,8 @@ card:
       the released main.py unpacks MNIST's test and training loaders in swapped order, so the published values may be
       accuracies on the training images. The tolerance applies to the test images, and client_accuracy_mean, which is
       measured on the training images, stands beside it
+    - momentum starts at zero in every round, while the authors' clients keep theirs
+    - FedNTD's temperature is 1; the authors' code reads it from an option whose default, 0.001, is meant for FedAdam
   seeds: 3
   published:
     - {of: fedavg, value: 0.9669, at: best, tolerance: 0.01, where: table 1}
