@@ -49,7 +49,7 @@ card:
     - {says: variance correction gives a higher final accuracy than plain averaging, metric: node_accuracy_mean, of: corrected, above: plain}
     - {says: a common initialization avoids the plateau, metric: rounds_to_target, of: common start, below: plain}
     - {says: variance correction is within two percentage points of a common initialization, metric: node_accuracy_mean, of: corrected, within: common start, by: 0.02}
-  hours: {full: 1.6, quick: 0.1}
+  hours: {full: 0.48, quick: 0.1}
   quick:
     rounds: 60
     evaluate.every: 10
