@@ -52,5 +52,5 @@ card:
   claims:
     - {says: buckets help the median, of: median with buckets, above: median}
     - {says: buckets help Krum, of: krum with buckets, above: krum}
-  hours: {full: 0.7, quick: 0.03}
+  hours: {full: 0.34, quick: 0.03}
   quick: {rounds: 10, card.last: 1}
