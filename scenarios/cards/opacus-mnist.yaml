@@ -42,5 +42,5 @@ card:
   claims:
     - {says: noise 1.3 gives the published 94.63%, of: noise 1.3, within: 0.9463, by: 0.008}
     - {says: noise 0.7 gives the published 97.09%, of: noise 0.7, within: 0.9709, by: 0.008}
-  hours: {full: 0.6, quick: 0.01}
+  hours: {full: 0.13, quick: 0.01}
   quick: {rounds: 2, compare.1.rounds: 2, client.local_steps: 20, card.seeds: 1}
