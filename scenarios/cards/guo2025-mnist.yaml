@@ -60,5 +60,5 @@ card:
     - {says: FedRS reaches the published 96.67%, of: fedrs, at: best, within: 0.9667, by: 0.01}
     - {says: FedLC reaches the published 95.59%, of: fedlc, at: best, within: 0.9559, by: 0.01}
     - {says: FedNTD reaches the published 96.67%, of: fedntd, at: best, within: 0.9667, by: 0.01}
-  hours: {full: 0.6, quick: 0.02}
+  hours: {full: 0.61, quick: 0.02}
   quick: {rounds: 2, card.seeds: 1}
