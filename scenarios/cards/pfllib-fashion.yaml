@@ -43,5 +43,5 @@ card:
     - {of: fedper, metric: personal_accuracy_mean, at: best, value: 0.9744, spread: 0.0006, tolerance: 0.005, where: benchmark}
   claims:
     - {says: FedPer reaches the published 97.44%, metric: personal_accuracy_mean, of: fedper, at: best, within: 0.9744, by: 0.005}
-  hours: {full: 0.35, quick: 0.02}
+  hours: {full: 0.34, quick: 0.02}
   quick: {rounds: 1, card.seeds: 1}
