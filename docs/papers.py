@@ -133,15 +133,11 @@ def build_pages() -> dict[str, str]:
     """Return the text of each page, keyed by its path relative to `docs`."""
     results = [json.loads(path.read_text()) for path in sorted(SAVED_RESULTS.glob("*.json"))]
     recorded = {result["card"]: result for result in results if "runs" in result}
-    figure = (
-        f"![Test accuracy by round](../figures/{FEDVARP}.png)\n\n*Lines are fedsim's means, and markers the paper's.*"
-    )
     blocks = {
         "published": _format_published(recorded),
         "headline numbers": _format_published(recorded, headline=True),
         "unpublished": _format_unpublished(recorded),
         "origins": _format_origins(recorded),
-        "fedvarp": figure if FEDVARP in recorded else f"`{FEDVARP}` has not been run, so there are no curves.",
         "results": _format_benchmark(recorded.get(BENCHMARK)),
         "protocol": _format_protocol(_read_card(BENCHMARK)),
     }
@@ -171,21 +167,20 @@ def _get_comparisons(result: Result) -> dict[str, Any]:
 
 
 def _format_published(results: Mapping[str, Result], *, headline: bool = False) -> str:
-    """Format a row for each entry and metric that has a tolerance. The headline has the rows that ran, up to eight."""
+    """Format a row for each entry and metric that has a tolerance. The headline has the first eight."""
     rows = []
-    for name in sorted(SOURCES, key=lambda name: name not in results):
-        planned = [vars(one) | {"mean": None, "seeds": 0, "verdict": "not run"} for one in _read_card(name).published]
-        result = results.get(name, {"published": planned, "runs": []})
+    for name, source in SOURCES.items():
+        result = results[name]
         groups: dict[tuple[str, str], list[Result]] = {}
         for number in result["published"]:
-            if number["tolerance"] is not None and (number["seeds"] or not headline):
+            if number["tolerance"] is not None:
                 groups.setdefault((number["of"], number["metric"]), []).append(number)
         for (entry, metric), numbers in groups.items():
             first = numbers[0]
             verdicts = dict.fromkeys(number["verdict"] or "no verdict" for number in numbers)
             rows.append(
                 (
-                    SOURCES[name],
+                    source,
                     entry + {"rounds_to_target": ", rounds", "dp_epsilon": ", epsilon"}.get(metric, ""),
                     *(", ".join(_format_value(metric, number[key]) for number in numbers) for key in ("value", "mean")),
                     ", ".join(verdicts).replace("missed", "**missed**"),
@@ -203,7 +198,7 @@ def _format_unpublished(results: Mapping[str, Result]) -> str:
     """Format the entries that ran in the cards without a published value."""
     parts = []
     for name, source in SOURCES.items():
-        if name in results and not results[name]["published"]:
+        if not results[name]["published"]:
             entries = {run["entry"] for run in results[name]["runs"]}
             (table,) = (table for table in results[name]["tables"] if table["metric"] == "summary")
             rows = [row for row in table["rows"] if row[0] in entries]
@@ -225,9 +220,6 @@ def _format_time(runs: Sequence[Result]) -> str:
 def _format_origins(results: Mapping[str, Result]) -> str:
     rows = []
     for name in SOURCES:
-        if name not in results:
-            rows.append((f"`{name}`", "**not run**", f"about {2 * _read_card(name).hours.full:g} h", "–", "–", "–"))
-            continue
         runs = results[name]["runs"]
         commits = {run["commit"][:8] + run["commit"][40:] or "unknown" for run in runs}
         kernels = {re.split("[, ]", run["kernel"])[0] for run in runs}
@@ -308,8 +300,6 @@ def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]
         yield "Differences from the paper:\n\n" + "\n".join(f"- {escape_markdown(text)}" for text in result["ours"])
     elif result["ours"]:
         yield f"The differences from the paper are those of [{first['card']}](#{first['card']})."
-    if name in SOURCES and "runs" not in result:
-        yield "**These results are from an earlier protocol.** The card as it stands has not been run."
     if not_run := _format_not_run(result):
         yield not_run
     seeds = len(result.get("seeds") or result["comparison"]["seeds"])
