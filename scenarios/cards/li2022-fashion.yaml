@@ -41,7 +41,7 @@ card:
     - a value is the best accuracy of any round; the tolerance of one point cannot tell the methods apart
     - FedProx has mu = 0.01, the baseline's default; the baseline takes the best of 0.001, 0.01, 0.1 and 1
     - SCAFFOLD's correction is added to the gradient, before momentum; the baseline applies it after the optimizer's step
-  seeds: 1
+  seeds: 3
   published:
     - {of: fedavg, value: 0.8809, spread: 0.0029, at: best, tolerance: 0.01, where: "README, FMNIST, Dirichlet (0.5)"}
     - {of: scaffold, value: 0.8844, spread: 0.0025, at: best, tolerance: 0.01, where: "README, FMNIST, Dirichlet (0.5)"}
