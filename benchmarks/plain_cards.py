@@ -1,10 +1,11 @@
-"""The first rounds of two cards in a plain PyTorch loop, because fedsim learns faster there than the papers report.
+"""The first rounds of three cards in a plain PyTorch loop, to check results that are surprising.
 
     python -m benchmarks.plain_cards mcmahan    # `mcmahan2017-mnist`, the entry `iid`
     python -m benchmarks.plain_cards fedvarp    # `jhunjhunwala2022-cifar10`, the entry `fedvarp`
+    python -m benchmarks.plain_cards scaffold   # `rare-clients`, SCAFFOLD's smallest rates in the pattern `equal`
 
 fedsim only reads the images. The random draws differ from the cards', so a run compares as another seed would.
-The learning rates are those that the cards chose.
+The first two use the learning rates that the cards chose.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ def run_mcmahan() -> None:
             break
 
 
-def run_fedvarp() -> None:
+def build_lenet_and_cifar10() -> tuple[nn.Module, Tensor, Tensor, Tensor, Tensor]:
     x, y, test_x, test_y = read("cifar10")
     mean, std = torch.tensor([[0.4914, 0.4822, 0.4465], [0.2023, 0.1994, 0.2010]]).view(2, 3, 1, 1)
     x, test_x = x.sub_(mean).div_(std), test_x.sub_(mean).div_(std)
@@ -73,6 +74,11 @@ def run_fedvarp() -> None:
         *(nn.Conv2d(3, 6, 5), nn.ReLU(), nn.MaxPool2d(2), nn.Conv2d(6, 16, 5), nn.ReLU(), nn.MaxPool2d(2)),
         *(nn.Flatten(), nn.Linear(400, 120), nn.ReLU(), nn.Linear(120, 84), nn.ReLU(), nn.Linear(84, 10)),
     )
+    return model, x, y, test_x, test_y
+
+
+def run_fedvarp() -> None:
+    model, x, y, test_x, test_y = build_lenet_and_cifar10()
     weights = parameters_to_vector(model.parameters()).detach()
     parts = y.argsort(stable=True).view(500, -1)[torch.randperm(500)].view(250, -1)
     stored = torch.zeros(250, len(weights))
@@ -85,8 +91,32 @@ def run_fedvarp() -> None:
             report_accuracy(round, model, weights, test_x, test_y)
 
 
+def run_scaffold(lr: float = 0.025, server_lr: float = 0.5, steps: int = 5) -> None:
+    model, x, y, test_x, test_y = build_lenet_and_cifar10()
+    weights = parameters_to_vector(model.parameters()).detach()
+    shares = torch.distributions.Dirichlet(torch.full((100, 10), 0.1)).sample()
+    owners = torch.multinomial(shares.T[y], 1)[:, 0]
+    controls = torch.zeros(100, len(weights))
+    for round in range(1, 301):
+        rate, mean_control, updates = lr * (1 + np.cos(np.pi * (round - 1) / 1000)) / 2, controls.mean(0), []
+        for client in torch.where(torch.rand(100) < 0.1)[0]:
+            local, shift, (own,) = weights.clone(), mean_control - controls[client], torch.where(owners == client)
+            for rows in own[torch.randperm(len(own))].split(16)[:steps]:
+                vector_to_parameters(local, model.parameters())
+                loss = nn.functional.cross_entropy(model(x[rows]), y[rows])
+                local -= rate * (parameters_to_vector(torch.autograd.grad(loss, list(model.parameters()))) + shift)
+            controls[client] = (weights - local) / (steps * rate) - shift
+            updates.append(local - weights)
+        weights += server_lr * sum(updates) / max(1, len(updates))
+        if not weights.isfinite().all():
+            print(f"round {round}: diverged")
+            break
+        if round % 40 == 0:
+            report_accuracy(round, model, weights, test_x, test_y)
+
+
 if __name__ == "__main__":
-    experiments = {"mcmahan": run_mcmahan, "fedvarp": run_fedvarp}
+    experiments = {"mcmahan": run_mcmahan, "fedvarp": run_fedvarp, "scaffold": run_scaffold}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("experiment", choices=experiments)
     torch.manual_seed(1)
