@@ -41,6 +41,7 @@ card:
   ours:
     - the attackers copy client 14; the authors' attack chooses its target, which is 14, 17 and 1 in their three seeds
     - each attacker holds one image, which the honest clients lack
+    - Krum sums squared distances; the authors' code sums their fourth powers
     - the tolerance is twice the published spread
   seeds: 1
   last: 5
