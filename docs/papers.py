@@ -10,6 +10,7 @@ import json
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from math import ceil
 from pathlib import Path
 from shutil import copyfile
 from typing import Any
@@ -109,8 +110,9 @@ def draw_curves(result: Result, files: Sequence[Path], path: Path) -> None:
     used = (records[run["setting"], run["entry"], run["protocol"], run["data"]] for run in result["runs"])
     runs = [run for run in used if run.trial is None and not run.exit_code]
     settings = _get_comparisons(result)
-    figure = Figure(figsize=(4 + 2.4 * len(settings), 3.6), layout="constrained")
-    panels = figure.subplots(1, len(settings), sharex=True, sharey=True, squeeze=False)[0]
+    side = ceil(len(settings) ** 0.5)
+    figure = Figure(figsize=(2.4 + 4 * side, 3.6 * side), layout="constrained")
+    panels = figure.subplots(side, side, sharex=True, sharey=True, squeeze=False).flat
     lines = {}
     for axes, (setting, comparison) in zip(panels, settings.items(), strict=True):
         for index, label in enumerate(entry["label"] for entry in comparison["strategies"]):
@@ -122,9 +124,9 @@ def draw_curves(result: Result, files: Sequence[Path], path: Path) -> None:
                         # Some published points coincide, so each entry has its own shape.
                         style = f"C{index}{'so^v'[index % 4]}"
                         axes.plot(point["at"] or rounds[-1], 100 * point["value"], style, mfc="none")
-        axes.set(title=setting, xlabel="round")
+        axes.set(title=setting, xlabel="round", ylabel="test accuracy (%)")
+        axes.label_outer()
         axes.grid(alpha=0.3)
-    panels[0].set_ylabel("test accuracy (%)")
     figure.legend(lines.values(), lines, loc="outside right center", frameon=False)
     figure.savefig(path, dpi=130)
 
@@ -138,7 +140,7 @@ def build_pages() -> dict[str, str]:
         "headline numbers": _format_published(recorded, headline=True),
         "unpublished": _format_unpublished(recorded),
         "origins": _format_origins(recorded),
-        "results": _format_benchmark(recorded.get(BENCHMARK)),
+        "results": _format_benchmark(recorded[BENCHMARK]),
         "protocol": _format_protocol(_read_card(BENCHMARK)),
     }
     marked = re.compile(rf"<!-- ({'|'.join(blocks)}) -->\n.*?<!-- end -->", re.DOTALL)
@@ -237,13 +239,7 @@ def _format_not_run(result: Result) -> str:
     return f"**Not run:** {escape_markdown('; '.join(parts))}." if parts else ""
 
 
-def _format_benchmark(result: Result | None) -> str:
-    if result is None:
-        hours = 2 * _read_card(BENCHMARK).hours.full
-        return (
-            f"**The benchmark has not been run.** Its protocol is fixed, and takes about {hours:g} core-hours.\n"
-            "No baselines are shipped, so `--add` trains them too. The command prints a table for each pattern:"
-        )
+def _format_benchmark(result: Result) -> str:
     summaries, chosen = (
         [_format_saved_table(table) for table in result["tables"] if table["metric"] == kind]
         for kind in ("summary", "tuning")
