@@ -52,5 +52,5 @@ card:
     - {says: SCAFFOLD reaches the published 88.44%, of: scaffold, at: best, within: 0.8844, by: 0.01}
     - {says: FedProx reaches the published 88.15%, of: fedprox, at: best, within: 0.8815, by: 0.01}
     - {says: FedNova reaches the published 88.22%, of: fednova, at: best, within: 0.8822, by: 0.01}
-  hours: {full: 0.35, quick: 0.15}
+  hours: {full: 0.9, quick: 0.15}
   quick: {rounds: 3, card.seeds: 2}
