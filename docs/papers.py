@@ -246,8 +246,6 @@ def _format_benchmark(result: Result) -> str:
     )
     figure = f"![Test accuracy by round in each pattern](../figures/{BENCHMARK}.png)\n"
     link = f"[{BENCHMARK}.json](../cards/{BENCHMARK}.json) has every trial and seed ({_format_time(result['runs'])})."
-    if absent := [name for name in result["settings"] if all(run["setting"] != name for run in result["runs"])]:
-        summaries.append(f"**Not run:** {', '.join(absent)}.\n")
     return "\n".join([*summaries, figure, *chosen, link])
 
 

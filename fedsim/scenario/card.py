@@ -144,15 +144,17 @@ class Card:
     """The settings that are chosen on validation data."""
     columns: tuple[NonEmptyText, ...] = field(default=(), metadata=ADDED_LATER)
     """The columns of the main table: first the metric that ranks the entries, then metrics, rounds_to_target,
-    bytes_sent or bytes_stored. The default is what the first claim measures."""
+    bytes_sent or bytes_stored. The default is what the claims measure, in their order."""
     oracles: tuple[NonEmptyText, ...] = field(default=(), metadata=ADDED_LATER)
     """The entries that are told what the others must estimate. They are marked, and cannot win."""
 
     @property
     def shown_columns(self) -> tuple[str, ...]:
         """`columns`, or their default."""
-        first = self.claims[0].metric
-        return self.columns or ((self.target.metric, first) if self.target and first == ROUNDS_TO_TARGET else (first,))
+        claimed = [claim.metric for claim in self.claims]
+        if self.target and claimed[0] == ROUNDS_TO_TARGET:
+            claimed.insert(0, self.target.metric)
+        return self.columns or tuple(dict.fromkeys(claimed))
 
     @property
     def metrics(self) -> tuple[str, ...]:

@@ -152,6 +152,15 @@ def test_added_copy_of_a_baseline_gets_its_row_and_nothing_else_is_trained(shipp
     assert printed.out.count("completed  validation accuracy") == printed.out.count("completed  test accuracy") == 2
 
 
+def test_added_method_shows_every_claimed_metric(shipped):
+    metrics = ["probe_variance", "test_accuracy", "probe_variance"]
+    claims = [{"says": "more", "metric": metric, "of": "plain", "above": "stale"} for metric in metrics]
+    result, _ = run("card.columns=[]", f"card.claims={json.dumps(claims)}", add=["./mine.py:Mine"], only=["often"])
+    table = result.summary_tables[0]
+    assert table.header[3:] == ("test accuracy", "seeds")
+    assert table.rows[2][3] == shipped.summary_tables[0].rows[0][1]
+
+
 @pytest.mark.ray
 @pytest.mark.full
 def test_added_method_trains_on_a_cluster_beside_the_quoted_baselines(shipped, cluster):
@@ -234,12 +243,17 @@ def test_other_test_labels_change_no_tuned_setting_and_are_not_quoted(shipped):
 
 
 @pytest.mark.full
-def test_diverged_runs_are_recorded_and_reported(shipped):
-    options = {"add": ["fedavg:server_lr=1e38:client.lr=1000"], "only": ["often"], "record": "mine.jsonl"}
-    result, _ = run(**options)
-    assert result.summary_tables[0].rows[2][-1] == "2 diverged"
+def test_diverged_runs_are_recorded_and_reported(shipped, capsys):
+    command = "reproduce tiny.yaml --add fedavg:server_lr=1e38:client.lr=1000 --only often --record mine.jsonl -q"
+    assert main([*command.split(), "--parallel=1"]) == 0
+    trained = capsys.readouterr()
+    assert "2 diverged" in trained.out
+    assert trained.err.count(": diverged: ") == 2
     shutil.rmtree("runs")
-    assert run(**options)[0].tables == result.tables
+    assert main(command.split()) == 0
+    quoted = capsys.readouterr()
+    assert quoted.out == trained.out
+    assert "diverged" not in quoted.err
     assert not list_trained()
 
 

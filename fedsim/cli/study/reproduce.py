@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -114,7 +115,9 @@ def reproduce(
         typer.echo(f"\n{sum(map(len, result.not_run.values()))} compared runs are missing; {JSON_FILE} lists them")
     typer.echo(f"\n{result.folder}/: {', '.join((JSON_FILE, HTML_FILE, TEX_FILE, PNG_FILE, SVG_FILE))}")
     for setting, comparison in result.comparisons.items():
-        print_failed_or_empty_runs(comparison, setting and f", {setting}")
+        # The tables of --add already count the quoted runs that diverged.
+        runs = tuple(run for run in comparison.entries if not add or run.outcome.curves is None)
+        print_failed_or_empty_runs(replace(comparison, entries=runs), setting and f", {setting}")
     if not quiet and any(result.folder.glob("*/summary.json")):
         print_dashboard_command(result.folder)
 
