@@ -240,13 +240,13 @@ def _format_not_run(result: Result) -> str:
 
 
 def _format_benchmark(result: Result) -> str:
-    summaries, chosen = (
+    summaries, differences, chosen = (
         [_format_saved_table(table) for table in result["tables"] if table["metric"] == kind]
-        for kind in ("summary", "tuning")
+        for kind in ("summary", "differences", "tuning")
     )
     figure = f"![Test accuracy by round in each pattern](../figures/{BENCHMARK}.png)\n"
-    link = f"[{BENCHMARK}.json](../cards/{BENCHMARK}.json) has every trial and seed ({_format_time(result['runs'])})."
-    return "\n".join([*summaries, figure, *chosen, link])
+    link = f"[{BENCHMARK}.json](../cards/{BENCHMARK}.json) has every trial and seed."
+    return "\n".join([*summaries, *differences, figure, *chosen, link])
 
 
 def _format_protocol(card: Card) -> str:

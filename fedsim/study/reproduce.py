@@ -33,7 +33,13 @@ from fedsim.scenario.yaml_tree import (
     find_yaml_node_or_ancestor,
     yaml_node_to_python_value,
 )
-from fedsim.study.cards.added_methods import add_methods, check_method_runs, fit_grid_to_budget, scale_server_rates
+from fedsim.study.cards.added_methods import (
+    add_methods,
+    check_method_runs,
+    fit_grid_to_budget,
+    mark_oracles,
+    scale_server_rates,
+)
 from fedsim.study.cards.journal import CardJournal, Part
 from fedsim.study.cards.provenance import DataHashes
 from fedsim.study.cards.provenance import compute_dataset_sha256 as compute_dataset_sha256
@@ -244,6 +250,8 @@ def reproduce(
     added = [*get_compared_methods_by_label(scenario)][len(get_compared_methods_by_label(plain)) :]
     study = plan_card(scenario, seeds, added=added, tune=tune, overrides=overrides)
     runs = study.list_runs()
+    added_runs = [run for run in runs if run.entry in added]
+    card = mark_oracles(card, added_runs, report)
     folder = Path("runs", "cards", f"{path.stem}-quick" if quick else path.stem) if out is None else resolve_path(out)
     journal = CardJournal(
         card, Part.parse(only, runs), folder, None if record is None else resolve_path(record), report
@@ -254,7 +262,7 @@ def reproduce(
         journal.quote_baselines(path.parent / "results" / f"{path.stem}.jsonl", baselines)
     cores = min(parallel or 10**6, count_usable_cores())
     journal.announce(runs, _estimate_round_s(path, plain, quick), cores, overwrite=overwrite)
-    for run in {run.entry: run for run in runs if run.entry in added}.values():
+    for run in {run.entry: run for run in added_runs}.values():
         check_method_runs(run, signals)
     earlier_hours, began = _read_previous_running_hours(folder), monotonic()
     with open_study_folder(folder, path.stem):

@@ -85,7 +85,7 @@ card:
     - {says: FedVARP beats FedAvg, of: FedVARP, above: FedAvg}
     - {says: FedStale beats FedAvg, of: FedStale, above: FedAvg}
     - {says: FedAU beats FedAvg, of: FedAU, above: FedAvg}
-  hours: {full: 3.5, quick: 0.08}
+  hours: {full: 2.8, quick: 0.08}
   quick:
     rounds: 16
     client.schedule.rounds: 16

@@ -161,6 +161,20 @@ def test_added_method_shows_every_claimed_metric(shipped):
     assert table.rows[2][3] == shipped.summary_tables[0].rows[0][1]
 
 
+def test_second_metric_gets_the_paired_differences_that_it_would_as_the_first(shipped):
+    result, _ = run("card.columns=[test_loss, test_accuracy, probe_variance, bytes_sent]", record="results/tiny.jsonl")
+    assert result.tables[-1].header == ("", "often", "seldom")
+    assert result.tables[-1].rows == (("stale", *(table.rows[1][2] for table in shipped.summary_tables)),)
+
+
+@pytest.mark.parametrize(("oracles", "marked"), [("[stale]", ["stale", "fedstale"]), ("[]", [])])
+def test_added_method_that_reads_the_probabilities_joins_the_oracles(shipped, oracles, marked):
+    added = ["fedstale", "fedstale:probabilities=estimated"]
+    result, messages = run(f"card.oracles={oracles}", add=added, only=ONE_CELL)
+    assert [row[0].split()[0] for row in result.summary_tables[0].rows if "(oracle)" in row[0]] == marked
+    assert messages.count("oracle") == bool(marked)
+
+
 @pytest.mark.ray
 @pytest.mark.full
 def test_added_method_trains_on_a_cluster_beside_the_quoted_baselines(shipped, cluster):

@@ -18,6 +18,7 @@ from fedsim.analysis.cards.claims import (
 from fedsim.analysis.cards.records import RunRecord
 from fedsim.analysis.cards.summary import (
     build_chosen_settings_table,
+    build_difference_tables,
     build_summary_table,
     read_rounds_to_target,
     read_values,
@@ -202,7 +203,8 @@ class PaperReproductionResult:
         tables = [(name, table) for name, table in optional.items() if table is not None]
         is_plain = "" in self.comparisons and not self.card.columns and not self.added
         if not is_plain or any(run.outcome.curves is not None for run in self.comparison.entries):
-            return tables + [("summary", table) for table in self.summary_tables]
+            tables += [("summary", table) for table in self.summary_tables]
+            return tables + [("differences", table) for table in build_difference_tables(self.card, self.comparisons)]
         budgets = list_time_and_update_count_tables(self.comparison)
         measured = build_comparison_tables(self.comparison)[self.comparison.tuning is not None :]
         measured = measured[: len(measured) - len(budgets)]

@@ -1,10 +1,10 @@
-"""A card's main table for one setting: a row per entry, and a column for each of `card.columns`."""
+"""A card's tables. The main one of a setting has a row per entry, and a column for each of `card.columns`."""
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from math import nan
 
 from fedsim.analysis.cards.records import RunRecord
@@ -52,15 +52,14 @@ def build_summary_table(card: Card, setting: str, comparison: Comparison, record
     """Return the table of one setting, whose title names the winner if there is one."""
     main, *others = card.shown_columns
     at = None if card.columns else card.claims[0].at
-    values = {label: dict(enumerate(read_values(comparison, main, label, at))) for label in comparison.labels}
-    paired = Paired(values, comparison.baseline)
+    paired = _pair(comparison, main, at)
     rows = []
     for label in comparison.labels:
         own = [run for run in records if (run.setting, run.entry, run.trial) == (setting, label, None)]
         difference = paired.differences.get(label)
         rows.append(
             (
-                f"{label} (oracle)" if label in card.oracles else label,
+                _name_row(card, label),
                 format_mean_with_interval(paired.intervals[label]),
                 "baseline" if difference is None else format_difference_with_interval(difference),
                 *(_format_cell(comparison, column, label, own) for column in others),
@@ -77,6 +76,34 @@ def build_summary_table(card: Card, setting: str, comparison: Comparison, record
     )
     title = f"{setting or 'Results'} (mean ± 95 %): {_name_winner(card, comparison, paired)}"
     return TextTable(title, header, tuple(rows))
+
+
+def build_difference_tables(card: Card, comparisons: dict[str, Comparison]) -> Iterator[TextTable]:
+    """Yield the paired differences of the columns for which the main table has only a mean and its interval."""
+    baseline = next(iter(comparisons.values())).baseline
+    for metric in card.columns[1:]:
+        if metric not in card.metrics or metric.startswith("probe_"):
+            continue
+        columns = {}
+        for setting, comparison in comparisons.items():
+            differences = _pair(comparison, metric).differences
+            if any(difference.count for difference in differences.values()):
+                columns[setting or "difference"] = differences
+        rows = tuple(
+            (_name_row(card, label), *(format_difference_with_interval(column[label]) for column in columns.values()))
+            for label in next(iter(columns.values()), ())
+        )
+        if rows:
+            yield TextTable(f"{_name_column(card, metric)}: difference to {baseline} [95 %]", ("", *columns), rows)
+
+
+def _pair(comparison: Comparison, metric: str, at: RoundSelector = None) -> Paired:
+    values = {label: dict(enumerate(read_values(comparison, metric, label, at))) for label in comparison.labels}
+    return Paired(values, comparison.baseline)
+
+
+def _name_row(card: Card, label: str) -> str:
+    return f"{label} (oracle)" if label in card.oracles else label
 
 
 def _name_column(card: Card, column: str) -> str:

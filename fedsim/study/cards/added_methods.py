@@ -14,6 +14,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.metrics import MetricsConfig
 from fedsim.scenario import Scenario, Variant, override, parse_yaml_text
+from fedsim.scenario.card import Card
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.study.run_execution import PlannedRun
 from fedsim.study.runner import StudyRunner
@@ -104,6 +105,18 @@ def _append_entry(scenario: Scenario, entry: dict[str, Any]) -> Scenario:
             for problem in error.problems
         ]
         raise ScenarioError(problems or str(error)) from None
+
+
+def mark_oracles(card: Card, runs: Sequence[PlannedRun], report: Callable[[str], None]) -> Card:
+    """On a card that has oracles, add the entries of the runs that need the true probabilities."""
+    if not card.oracles:
+        return card
+    for run in runs:
+        strategy = run.scenario.strategy
+        if run.entry not in card.oracles and (strategy.rule or strategy).needs_probabilities():
+            report(f"{run.entry} reads the true probabilities, so it is marked as an oracle and cannot win")
+            card = replace(card, oracles=(*card.oracles, run.entry))
+    return card
 
 
 def scale_server_rates(grid: CandidateValues, scenario: Scenario, label: str) -> CandidateValues:
