@@ -51,6 +51,7 @@ RULES_BY_FORMAT = {
     1: replace(KERNELS_OF_0_3, head_by_order=False, sizes_by_memory=False),  # Releases 0.1 and 0.2
     2: replace(KERNELS_OF_0_3, head_by_order=False),  # Release 0.3
     3: _RELEASE_0_4,
-    4: CURRENT_RULES,
+    4: CURRENT_RULES,  # Release 0.5
+    5: CURRENT_RULES,
 }
 """The rules of each release, by the format of the run folders that it writes."""
