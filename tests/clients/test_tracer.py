@@ -25,7 +25,7 @@ from tests.clients.test_own_modules import Written
 SHAPE = (3, 12, 14)
 
 
-def run_layer(layer, x, other=None):
+def run_layer(layer, x, *others):
     match op := layer.operation:
         case ops.Dense():
             y = functional.linear(x, op.weight, op.bias)
@@ -45,7 +45,14 @@ def run_layer(layer, x, other=None):
         case ops.GroupNorm():
             y = functional.group_norm(x, op.groups, op.weight, op.bias, op.eps)
         case ops.Add():
-            y = x + other
+            y = x + others[0]
+        case ops.ScaleChannels():
+            assert others[0][0].numel() == x.shape[1]
+            y = x * others[0]
+        case ops.Concatenate():
+            y = torch.cat([x, *others], 1)
+        case ops.Softmax():
+            y = x.softmax(1)
         case ops.Subsample():
             y = x[:, :, :: op.stride[0], :: op.stride[1]]
         case ops.PadChannels():
@@ -135,6 +142,10 @@ class Clip(torch.autograd.Function):
         lambda net, x: functional.pad(x[..., ::2, ::3], [0, 0, 0, 0, 1, 2], "constant", 0),
         lambda net, x: functional.conv2d(functional.group_norm(x, 2), net.same.weight, stride=(2, 1)),
         lambda net, x: functional.leaky_relu(functional.dropout(x, training=False), 0.3),
+        lambda net, x: torch.cat([x, functional.relu6(x), x], 1),
+        lambda net, x: torch.concat((x.mean((2, 3)), torch.cat([x], dim=-3).flatten(1)), dim=-1).softmax(1),
+        lambda net, x: x * x.mean((2, 3), True).sigmoid(),
+        lambda net, x: torch.mul(x.mean((2, 3))[:, :, None, None], x),
     ],
 )
 def test_functional_spellings(body):
@@ -160,6 +171,9 @@ def test_functional_spellings(body):
         (lambda net, x: x + x.mean((2, 3), True), "add"),
         (lambda net, x: torch.add(x, x, alpha=2), "add"),
         (lambda net, x: x * x, "mul"),
+        (lambda net, x: x * x.mean(1, True), "mul"),
+        (lambda net, x: torch.cat([x, x], 2), "cat"),
+        (lambda net, x: torch.cat([x, x]), "cat"),
         (lambda net, x: x * random.random(), "random"),
         (lambda net, x: x.relu() if isinstance(x, torch.Tensor) else x, "branch"),
         (lambda net, x: setattr(net, "kept", x) or x, "kept"),

@@ -27,6 +27,8 @@ BATCH = object()
 
 VIEWS = "view", "reshape", torch.reshape
 SUMS = operator.add, operator.iadd, torch.add, "add", "add_"
+PRODUCTS = operator.mul, operator.imul, torch.mul, "mul", "mul_"
+CONCATENATIONS = torch.cat, torch.concat, torch.concatenate
 MAX_POOLS = nn.MaxPool2d, functional.max_pool2d, torch.max_pool2d
 AVERAGE_POOLS = nn.AvgPool2d, functional.avg_pool2d
 TAKING_PARAMETERS = (
@@ -36,6 +38,7 @@ TAKING_PARAMETERS = (
     functional.group_norm,
     functional.layer_norm,
 )
+_SOFTMAXES = nn.Softmax, functional.softmax, torch.softmax, "softmax"
 _ACTIVATIONS: dict[str, tuple[type[nn.Module], dict[str, Any]]] = {
     "relu": (nn.ReLU, {}),
     "tanh": (nn.Tanh, {}),
@@ -176,13 +179,24 @@ def _read_layer_norm(call: Call, x: Tensor, y: Tensor) -> Operations:
     return [ops.LayerNorm(weight, bias, eps)] if x.ndim == 2 and len(shape) == 1 else None
 
 
-@_reads(*SUMS, operator.sub, operator.isub, operator.mul, operator.imul, operator.truediv, operator.itruediv)
+@_reads(*SUMS, *PRODUCTS, operator.sub, operator.isub, operator.truediv, operator.itruediv)
 def _read_arithmetic(call: Call, x: Tensor, y: Tensor) -> Operations:
     if len(call.args) != 1 or call.kwargs:
         return None
-    if isinstance(call.args[0], Tensor):
-        return [ops.Add()] if call.args[0].shape == x.shape else None
-    return [ops.Other(call, elementwise=True)]
+    (other,) = call.args
+    if not isinstance(other, Tensor):
+        return [ops.Other(call, elementwise=True)]
+    if call.spelling in SUMS:
+        return [ops.Add()] if other.shape == x.shape else None
+    return [ops.ScaleChannels()] if other.shape == (*x.shape[:2], *[1] * (x.ndim - 2)) else None
+
+
+@_reads(*CONCATENATIONS)
+def _read_concatenation(call: Call, x: Tensor, y: Tensor) -> Operations:
+    (axis,) = call.read(dim=call.kwargs.get("axis", 0))
+    if axis % y.ndim != 1:
+        return None
+    return [] if x.shape == y.shape else [ops.Concatenate()]
 
 
 @_reads(operator.getitem)
@@ -226,17 +240,15 @@ def _read_squeeze(call: Call, x: Tensor, y: Tensor) -> Operations:
     return None if 0 in _read_axes(call, x) or 0 in call.args else [ops.Reshape()]
 
 
-@_reads(nn.Softmax, functional.softmax, torch.softmax, "softmax")
+@_reads(*_SOFTMAXES, nn.LogSoftmax, functional.log_softmax, torch.log_softmax, "log_softmax")
 def _read_softmax(call: Call, x: Tensor, y: Tensor) -> Operations:
     (axis,) = call.read(dim=call.kwargs.get("axis"))
     is_per_example = x.ndim == 2 if axis is None else axis % x.ndim
-    return [ops.Other(call)] if is_per_example else None
-
-
-@_reads(nn.LogSoftmax, functional.log_softmax, torch.log_softmax, "log_softmax")
-def _read_log_softmax(call: Call, x: Tensor, y: Tensor) -> Operations:
-    general = _read_softmax(call, x, y)
-    return [ops.LogSoftmax()] if general and x.ndim == 2 else general
+    if not is_per_example:
+        return None
+    if x.ndim != 2:
+        return [ops.Other(call)]
+    return [ops.Softmax() if call.spelling in _SOFTMAXES else ops.LogSoftmax()]
 
 
 @_reads(nn.Identity, store_channels_last, "contiguous", "float", "to", "clone", torch.clone)

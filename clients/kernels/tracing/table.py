@@ -102,6 +102,16 @@ class Add:
 
 
 @dataclass(frozen=True)
+class ScaleChannels:
+    """The product of a value and a second one, which has one entry for each of its channels."""
+
+
+@dataclass(frozen=True)
+class Concatenate:
+    """The channels of two or more values, one after the other. The channels of a flat value are its entries."""
+
+
+@dataclass(frozen=True)
 class Subsample:
     """`x[:, :, ::rows, ::columns]`."""
 
@@ -119,6 +129,11 @@ class PadChannels:
 @dataclass(frozen=True)
 class Reshape:
     """Each example's entries in the same order, in the layer's shape."""
+
+
+@dataclass(frozen=True)
+class Softmax:
+    """The softmax of a flat input."""
 
 
 @dataclass(frozen=True)
@@ -151,9 +166,12 @@ Operation = (
     | GroupNorm
     | LayerNorm
     | Add
+    | ScaleChannels
+    | Concatenate
     | Subsample
     | PadChannels
     | Reshape
+    | Softmax
     | LogSoftmax
     | Other
 )
@@ -200,7 +218,7 @@ class Layer:
     shape: Shape
     name: str
     call: Call | None = None
-    """None for a sum, and for the reshape that ends a mean."""
+    """None for a layer with several inputs, and for the reshape that ends a mean."""
 
 
 @dataclass(frozen=True)

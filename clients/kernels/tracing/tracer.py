@@ -7,7 +7,7 @@ module must give the same output and the same autograd graph on a trial batch.
 from __future__ import annotations
 
 import operator
-from collections.abc import Mapping, Set
+from collections.abc import Mapping, Sequence, Set
 from typing import Any
 
 import torch
@@ -15,7 +15,15 @@ from torch import Tensor, fx, nn
 from torch.autograd.function import BackwardCFunction
 
 from fedsim.clients.kernels.tracing.graph import record_graph
-from fedsim.clients.kernels.tracing.spellings import BATCH, READERS, SUMS, TAKING_PARAMETERS, VIEWS
+from fedsim.clients.kernels.tracing.spellings import (
+    BATCH,
+    CONCATENATIONS,
+    PRODUCTS,
+    READERS,
+    SUMS,
+    TAKING_PARAMETERS,
+    VIEWS,
+)
 from fedsim.clients.kernels.tracing.table import Call, Idiom, Layer, Shape, Table, UnsupportedError
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.model_output_check import hash_module_attributes
@@ -183,12 +191,15 @@ class _TableBuilder(fx.Interpreter):
 
     def _run_layer(self, node: fx.Node, args: Any, kwargs: Any) -> Tensor:
         part = self.fetch_attr(str(node.target)) if node.op == "call_module" else None
-        call = Call(node.target if part is None else type(part), part, args[1:], kwargs)
+        if node.target in PRODUCTS and all(isinstance(arg, Tensor) for arg in args):
+            args = sorted(args, key=Tensor.numel, reverse=True)
+        call = Call(node.target if part is None else type(part), part, tuple(args[1:]), kwargs)
         name = _describe(node, call)
         if call.spelling not in READERS or (part is not None and vars(part).keys() & {"forward", "_conv_forward"}):
             raise UnsupportedError(f"{name} is not supported")
-        inputs = self._find_inputs(call, args[0] if args else None, name)
-        x, y = args[0], super().run_node(node)
+        operands = args[0] if args and call.spelling in CONCATENATIONS else args[:1]
+        inputs = self._find_inputs(call, operands or [None], name)
+        x, y = operands[0], super().run_node(node)
         is_batch = isinstance(y, Tensor) and y.dtype == torch.float32 and y.shape[:1] == x.shape[:1]
         operations = READERS[call.spelling](call, x, y) if is_batch else None
         if operations is None:
@@ -205,14 +216,14 @@ class _TableBuilder(fx.Interpreter):
         result: Tensor = y
         return result
 
-    def _find_inputs(self, call: Call, first: object, name: str) -> tuple[int, ...]:
+    def _find_inputs(self, call: Call, operands: Sequence[object], name: str) -> tuple[int, ...]:
         options = _list_leaves((call.args, call.kwargs))
         if call.spelling not in VIEWS and any(option is BATCH for option in options):
             raise UnsupportedError(f"{name} depends on the batch size")
         own = self._own if call.spelling in TAKING_PARAMETERS else set()
         others = [option for option in options if isinstance(option, Tensor) and id(option) not in own]
-        inputs = [self._find_value(tensor) for tensor in (first, *others)]
-        if None in inputs or (others and call.spelling not in SUMS):
+        inputs = [self._find_value(tensor) for tensor in (*operands, *others)]
+        if None in inputs or (others and call.spelling not in (*SUMS, *PRODUCTS)):
             raise UnsupportedError(f"{name} is not supported with these operands, or one was changed through a view")
         return tuple(value for value in inputs if value is not None)
 
