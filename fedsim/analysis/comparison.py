@@ -569,9 +569,9 @@ def list_time_and_update_count_tables(comparison: Comparison) -> list[tuple[str,
 
 
 def build_failed_or_empty_runs_table(comparison: Comparison) -> TextTable | None:
-    """Return a table of the runs that failed, had no participants or are missing from the database, or None."""
+    """Return a table of the runs that failed, stopped learning or are missing from the database, or None."""
     rows = [(e.label, str(e.seed), f"{e.outcome.status}: {e.outcome.error}") for e in comparison.failed]
-    empty = ((e, e.outcome.summary.get("empty")) for e in comparison.entries)
+    empty = ((e, e.outcome.summary.get("empty") or e.outcome.summary.get("unchanged")) for e in comparison.entries)
     rows += [(entry.label, str(entry.seed), str(reason)) for entry, reason in empty if reason]
     missing_note = "missing from the results database, so probes and round 0 are unavailable; rerun it with --overwrite"
     rows += [(entry.label, str(entry.seed), missing_note) for entry in comparison.runs_missing_from_database]

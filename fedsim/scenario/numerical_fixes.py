@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from fedsim.core import PeerRule
 from fedsim.data.partitions.natural import Natural
 from fedsim.models.lora import find_lora
+from fedsim.scenario.checks.idle_settings import find_zero_rate
 from fedsim.scenario.checks.strategy.privacy import was_epsilon_corrected
 from fedsim.scenario.scenario import Scenario
 from fedsim.strategies.fedavg import FedAvg
@@ -105,7 +106,18 @@ def _averaged_poisoned_buffers(scenario: Scenario) -> bool:
     return poisons and getattr(scenario.model, "norm", None) == "batch"
 
 
+def _could_stop_on_unchanged_model(scenario: Scenario) -> bool:
+    stop, devices = scenario.stop, scenario.devices
+    if stop is None or (stop.patience is None and stop.metric != "update_norm"):
+        return False
+    loses_clients = scenario.faults is not None or (devices is not None and devices.deadline_s is not None)
+    can_be_empty = loses_clients or scenario.participation.kind not in ("full", "uniform")
+    waits = getattr(scenario.strategy.rule, "init", None) == "wait"
+    return can_be_empty or waits or find_zero_rate(scenario, scenario.rounds) is not None
+
+
 NUMERICAL_FIXES = (
+    NumericalFix(5, _could_stop_on_unchanged_model, "Early stopping in rounds that leave the model unchanged"),
     NumericalFix(4, _counted_late_clients_as_skipped, "Optimal sampling under a deadline"),
     NumericalFix(4, _averaged_poisoned_buffers, "The mean of the buffers under poisoned batches"),
     NumericalFix(3, _stored_updates_lagged_behind_their_mean, "Scaffnew with stored updates"),

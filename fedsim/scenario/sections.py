@@ -363,7 +363,8 @@ class EarlyStoppingConfig:
     target: float | None = None
     """Stop the run when the monitored metric reaches this value."""
     patience: Count | None = None
-    """Stop the run when the monitored metric has not improved for this many evaluations."""
+    """Stop the run when the monitored metric has not improved for this many evaluations. An evaluation counts only if
+    the model has changed since the last one."""
     worse_than: Annotated[tuple[tuple[Count, float], ...], MinLen(1)] | None = None
     """Stop the run if the monitored metric is worse than a threshold at a given round. List [round, threshold] pairs,
     for example [[20, 0.5], [40, 0.7]]."""

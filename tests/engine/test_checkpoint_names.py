@@ -19,7 +19,8 @@ NAMES = {
     "progress.server.rule": {"closed", "open", "weight"},
     "progress.ledger": {"effective", "last_seen", "traffic_bytes", "virtual_s"},
     "progress.ledger.weights": {"cutoffs", "rounds", "square", "total"},
-    "watch": {"best", "finite", "last", "sent_bytes", "since", "virtual_s"},
+    "pause": {"cause", "longest_before", "rounds", "trained"},
+    "watch": {"best", "finite", "is_model_new", "last", "sent_bytes", "since", "virtual_s"},
 }
 """The array names in a FedAU checkpoint of format 1, by prefix."""
 

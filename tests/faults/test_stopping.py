@@ -66,7 +66,8 @@ def test_stop_condition_triggers_in_same_round_after_resume(condition: str, stra
 
 
 def test_final_evaluation_of_shorter_run_does_not_count_toward_patience(tmp_path: Path) -> None:
-    changes = {"checkpoint": {"every": 3}, "stop": {"metric": "test_loss", "patience": 2}, "client": {"lr": 0}}
+    changes = {"checkpoint": {"every": 3}, "stop": {"metric": "test_loss", "patience": 2}}
+    changes["attack"] = {"kind": "sign_flip", "share": 0.9}  # The loss only rises.
     short = fedsim.run(build_scenario("fedavg", rounds=3, **changes), out=tmp_path / "short" / "run")
     straight = fedsim.run(build_scenario("fedavg", rounds=9, **changes), out=tmp_path / "straight" / "run")
     assert (straight.status, straight.summary["rounds"]) == ("stopped", 8)

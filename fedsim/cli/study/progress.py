@@ -64,11 +64,11 @@ def print_scenario_warnings(scenario: Scenario, axes: Iterable[str] = ()) -> Non
 
 
 def print_runs_without_clients(results: Iterable[tuple[str, RunResult | None]]) -> None:
-    """Print the runs that had no participants, with the reason. Their metrics describe the initial model."""
+    """Print the runs that had no participants or whose model stood still, with the reason."""
     labels_by_reason: dict[str, list[str]] = {}
     for label, outcome in results:
-        if outcome is not None and "empty" in outcome.summary:
-            labels_by_reason.setdefault(str(outcome.summary["empty"]), []).append(label)
+        if outcome is not None and (reason := outcome.summary.get("empty") or outcome.summary.get("unchanged")):
+            labels_by_reason.setdefault(str(reason), []).append(label)
     for reason, runs in labels_by_reason.items():
         others = f" and {len(runs) - 1} more" if len(runs) > 1 else ""
         typer.echo(f"{runs[0]}{others}: {reason}", err=True)

@@ -263,7 +263,9 @@ def _build_experiment_components(
         make_cohort_sampler(scenario.participation, info, scenario.faults)
     if inputs and isinstance(strategy, Gossip):
         strategy.get_graph(info, 1)  # Read the graph's file now, while `build_experiment` checks for changes.
-    experiment = Experiment(scenario, data, process, population, clock, inputs, server_examples=server_examples)
+    experiment = Experiment(
+        scenario, data, process, population, clock, inputs, server_examples=server_examples, first_format=first_format
+    )
     experiment = apply_budget(experiment)
     if scenario.stop is not None and scenario.stop.metric is not None:
         reason = explain_missing_metric(experiment, scenario.stop.metric)

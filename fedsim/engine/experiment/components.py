@@ -119,6 +119,7 @@ class Experiment:
         such a run, these are the scalars that were uploaded. Otherwise None.
     server_examples : the examples that the server holds, if any.
     training_limits : the most jobs that a buffered server may give each client, if there is a limit.
+    first_format : the format of the run folder in which a stored run began. None for a new run.
 
     Examples
     --------
@@ -138,6 +139,11 @@ class Experiment:
     recorded_scalars: RecordedScalars | None = None
     server_examples: Examples | None = None
     training_limits: Ids | None = None
+    first_format: int | None = None
+
+    def began_before_format(self, version: int) -> bool:
+        """Return whether this is a stored run that began before this format of the run folder."""
+        return self.first_format is not None and self.first_format < version
 
     @cached_property
     def rule(self) -> Rule:

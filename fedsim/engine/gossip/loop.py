@@ -27,6 +27,7 @@ from fedsim.engine.gossip.metrics import build_node_vectors, compute_evaluation_
 from fedsim.engine.gossip.traffic import MOMENT_BYTES, MessageCounts, MessageSizes, compute_round_seconds, count_bytes
 from fedsim.engine.round.loop import CompletedRound, RoundLoop
 from fedsim.engine.round.plugin_metrics import PluginMetrics
+from fedsim.engine.round.unchanged_model import find_gossip_pause
 from fedsim.metrics.events import Notice
 from fedsim.server.gossip import GossipRoundResult, GossipStrategy, decode_replies
 from fedsim.strategies.gossip import GossipState
@@ -128,6 +129,10 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         """Leave out the available clients that were not due to train."""
         late = np.setdiff1d(completed.attendance.scheduled, completed.attendance.participants)
         return np.union1d(completed.outcome.invited.clients, late)
+
+    def find_pause_cause(self, outcome: GossipRoundResult) -> str | None:
+        """Judge by the round's training and messages, because the models stay with the hosts."""
+        return find_gossip_pause(self.experiment, outcome)
 
     def update_state_after_round(self, round: int, completed: CompletedRound[GossipRoundResult]) -> dict[str, float]:
         """Update the state of the gossip run after a round, and return the round's metrics."""

@@ -21,6 +21,7 @@ class EarlyStopping:
     values_since_best : the number of values that were observed after the best one.
     sent_bytes, virtual_s : the bytes sent and the simulated seconds of the whole run so far.
     finite : whether the model is free of NaN and infinity.
+    is_model_new : whether the model has changed since the latest value. If not, patience ignores the next one.
     """
 
     latest_value: float = field(default=nan, metadata={SAVED_AS: "last"})
@@ -29,6 +30,17 @@ class EarlyStopping:
     sent_bytes: float = 0.0
     virtual_s: float = 0.0
     finite: bool = True
+    is_model_new: bool = True
+
+    def add_round(self, stop: EarlyStoppingConfig, values: Mapping[str, float], *, is_changed: bool) -> EarlyStopping:
+        """Return the state after a round with these metrics, which may have changed the model."""
+        state = self.add_round_traffic_and_time(values)
+        if is_changed:
+            return replace(state, is_model_new=True).observe_metrics(stop, values)
+        # The update of an empty round is 0, which is no sign of convergence.
+        if stop.metric == "update_norm" and values.get("empty_round"):
+            return state
+        return state.observe_metrics(stop, values)
 
     def add_round_traffic_and_time(self, values: Mapping[str, float]) -> EarlyStopping:
         """Return the early stopping state with a round's traffic and simulated time added to the totals."""
@@ -43,7 +55,7 @@ class EarlyStopping:
 
         >>> stopping, stop = EarlyStopping(), EarlyStoppingConfig(metric="test_loss", patience=2)
         >>> for loss in (3.0, 2.0, 2.5):
-        ...     stopping = stopping.observe_metrics(stop, {"test_loss": loss})
+        ...     stopping = stopping.add_round(stop, {}, is_changed=True).observe_metrics(stop, {"test_loss": loss})
         >>> stopping.best_value, stopping.latest_value, stopping.values_since_best
         (2.0, 2.5, 1)
         """
@@ -51,9 +63,10 @@ class EarlyStopping:
             return self
         value = float(values[stop.metric])
         is_better = value > self.best_value if higher_is_better(stop.metric) else value < self.best_value
+        state = replace(self, latest_value=value, is_model_new=False)
         if is_better or isnan(self.best_value):
-            return replace(self, latest_value=value, best_value=value, values_since_best=0)
-        return replace(self, latest_value=value, values_since_best=self.values_since_best + 1)
+            return replace(state, best_value=value, values_since_best=0)
+        return replace(state, values_since_best=self.values_since_best + self.is_model_new)
 
     def is_stopping_for_lack_of_progress(self, stop: EarlyStoppingConfig, round: int) -> bool:
         """Return whether early stopping ends the run because its metric is not improving enough.

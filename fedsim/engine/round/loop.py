@@ -20,9 +20,11 @@ from fedsim.core.messages import BATCH_OF_ONE_ADVICE
 from fedsim.core.state_serialization import SAVED_AS
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
+from fedsim.engine.round.clock_drift import ClockDrift
 from fedsim.engine.round.early_stopping import EarlyStopping
 from fedsim.engine.round.pausable_training import PendingRound, Suspendable
 from fedsim.engine.round.privacy import PrivacyAccount
+from fedsim.engine.round.unchanged_model import Pause, PauseReporter
 from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone, Vectors
 from fedsim.metrics.metric import Metric, Round
 from fedsim.metrics.rounds_csv import RoundsCsvWriter
@@ -74,6 +76,7 @@ class RunState(Generic[ProgressT]):
     progress: ProgressT
     early_stopping: EarlyStopping = field(metadata={SAVED_AS: "watch"})
     privacy: Spending | None = None
+    pause: Pause = field(default_factory=Pause)
 
 
 @dataclass(frozen=True)
@@ -149,6 +152,15 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         """What the clients have spent of their privacy."""
         return PrivacyAccount(self.experiment)
 
+    @cached_property
+    def pauses(self) -> PauseReporter:
+        """The rounds that have left the model unchanged."""
+        return PauseReporter(self.experiment)
+
+    @cached_property
+    def _clock_drift(self) -> ClockDrift:
+        return ClockDrift.create(self.experiment.scenario)
+
     @property
     def progress(self) -> ProgressT:
         """The training loop's state after the last completed round."""
@@ -205,18 +217,21 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
                 self.callbacks.dispatch()  # After saving, so that an error in a callback does not lose the round.
             self.status = self._determine_run_status(rounds)
         self.report_background_evaluations(wait=True)  # The background thread may still be evaluating.
+        self.pauses.finish(self.progress.round)
+        self._clock_drift.compare()
         self.callbacks.dispatch()
 
     @property
     def state(self) -> RunState[ProgressT]:
         """The state to save in a checkpoint: the training progress and the early stopping values."""
-        return RunState(self.progress, self.early_stopping, self.privacy.state)
+        return RunState(self.progress, self.early_stopping, self.privacy.state, self.pauses.pause)
 
     def restore(self, state: RunState[ProgressT]) -> None:
         """Set the state from which training continues: the initial state, or a state loaded from a checkpoint."""
         self._progress, self.early_stopping = state.progress, state.early_stopping
         self.restore_strategy_state(state.progress)
         self.privacy.restore(state.privacy, state.progress.round)
+        self.pauses.pause = state.pause
 
     def _determine_run_status(self, rounds: int) -> str:
         """Return the run's status: "diverged", "stopped" (early), or otherwise "completed". Record any stop reason."""
@@ -261,7 +276,10 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         After this call, the round counts as completed.
         """
         start, outcome = perf_counter(), completed.outcome
+        pause_cause = self.find_pause_cause(outcome)
         values = {**self.update_state_after_round(round, completed), **probe_metrics}
+        self.pauses.add_round(round, pause_cause)
+        self._clock_drift.add_round(round, values.get("virtual_s"), is_empty=not len(outcome.cohort))
         self.privacy.add_round(self.list_started_clients(completed), outcome.cohort.clients)
         if self.custom_metric_definitions:
             values |= self.compute_custom_metrics(
@@ -274,9 +292,9 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         )  # Report the evaluations that have finished before reporting this round.
         scenario, finite = self.experiment.scenario, self.is_model_finite()
         if scenario.stop is not None:
-            self.early_stopping = self.early_stopping.add_round_traffic_and_time(values).observe_metrics(
-                scenario.stop, values
-            )
+            # Runs that began before release 0.6 count every evaluation.
+            is_changed = pause_cause is None or self.experiment.began_before_format(5)
+            self.early_stopping = self.early_stopping.add_round(scenario.stop, values, is_changed=is_changed)
             # If the run stops in this round, the round is evaluated even if no evaluation is due. No round number is
             # passed here, because `stop.worse_than` is checked after the evaluation.
             last = last or self.early_stopping.find_stop_reason(scenario.stop) is not None
@@ -337,6 +355,10 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         return {
             metric.name: float(metric.of(round)) for metric in self.custom_metric_definitions if metric.of is not None
         }
+
+    @abstractmethod
+    def find_pause_cause(self, outcome: OutcomeT) -> str | None:
+        """Return why the step changed no model, or None if it changed one. `progress` still precedes the step."""
 
     @abstractmethod
     def update_state_after_round(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, float]:

@@ -27,6 +27,7 @@ from fedsim.engine.round.robustness import add_counts, count_attackers, summariz
 from fedsim.engine.round.selection import RunSelection, SelectionState
 from fedsim.engine.round.step_warnings import find_step_warnings
 from fedsim.engine.round.traffic import record_traffic
+from fedsim.engine.round.unchanged_model import find_server_pause
 from fedsim.metrics.events import Notice, Vectors
 from fedsim.metrics.metric import Round
 from fedsim.metrics.registry import is_custom_metric
@@ -164,6 +165,11 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         tolerated = ("non-finite",) if rule is not None and rule.tolerates_non_finite else ()
         self.check_client_failures(round, [failure for failure in outcome.failures if failure.kind not in tolerated])
         return CompletedRound(self.environment.compute_round_attendance(round), outcome, replies.host_seconds)
+
+    def find_pause_cause(self, outcome: RoundResult) -> str | None:
+        """Compare the global model before and after the step."""
+        assert self.strategy.state is not None
+        return find_server_pause(self.experiment, self.progress.server.params, self.strategy.state.params, outcome)
 
     def update_state_after_round(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, float]:
         """Update the training state and the run's statistics with a completed round, and return the round's metrics."""

@@ -571,6 +571,7 @@ class RunSession:
             **({"gave_up": True} if gave_up else {}),
             **({"heuristics": [f"strategy.{option}" for option in heuristics]} if heuristics else {}),
             **({} if self.empty_run_warning is None else {"empty": self.empty_run_warning}),
+            **(loop.pauses.summarize(loop.last_round) if loop else {}),
             "run": self.run_id,
             "name": scenario.name,
             "strategy": scenario.strategy.name,

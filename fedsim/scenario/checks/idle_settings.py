@@ -1,7 +1,8 @@
-"""Find the shares that round to no client, and the rounds that lie after the end of the run."""
+"""Find the shares that round to no client, the rounds after the end of the run, and rates of 0."""
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import fields
 from typing import Any
@@ -71,6 +72,36 @@ def _list_first_rounds(config: object) -> dict[str, int]:
         case UniformMessageDelay():
             return {"low": config.low + 1}
     return {}
+
+
+def list_trace_clocks(scenario: Scenario) -> Iterator[tuple[Key, float]]:
+    """Yield the key and the value of each trace's `round_s`, also inside a combination of processes."""
+    for path, config in walk_configs(scenario.participation, ("participation",)):
+        if isinstance(round_s := getattr(config, "round_s", None), int | float):
+            yield (*path, "round_s"), round_s
+
+
+def find_zero_rate(scenario: Scenario, round: int) -> tuple[Key, str] | None:
+    """Return the responsible key and a remedy if the clients' or the server's learning rate is 0 in a round."""
+    client, rule = scenario.client, scenario.strategy.rule
+    lengthen = "lengthen the schedule, or give it a `min` above 0"
+    if not client.get_lr(round):
+        if not client.lr:
+            return ("client", "lr"), "raise it"
+        return (("client", "lr_decay"), "raise it") if client.schedule is None else (("client", "schedule"), lengthen)
+    schedule = getattr(rule, "server_schedule", None)
+    if schedule is not None and not schedule.get_lr(rule.server_lr, round):
+        section = ("strategy",) if rule is scenario.strategy else ("strategy", "inner")
+        return (*section, "server_schedule"), lengthen
+    return None
+
+
+def find_rounds_at_zero_rate(scenario: Scenario) -> ProblemIterator:
+    """Yield (key path, warning) if a learning rate falls to 0 before the run ends."""
+    rounds = range(1, scenario.rounds + 1)
+    if find_zero_rate(scenario, 1) is None and (zero := find_zero_rate(scenario, scenario.rounds)) is not None:
+        first = rounds[bisect_left(rounds, True, key=lambda round: find_zero_rate(scenario, round) is not None)]
+        yield zero[0], f"the learning rate is 0 from round {first:,} of {scenario.rounds:,}; {zero[1]}"
 
 
 def find_empty_shares(scenario: Scenario, num_clients: int) -> ProblemIterator:

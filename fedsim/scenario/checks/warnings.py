@@ -12,7 +12,12 @@ from fedsim.core.contracts import Ids
 from fedsim.data.table import Table
 from fedsim.data.text import Text
 from fedsim.scenario.checks.features import HUGE_VECTOR_SIZE
-from fedsim.scenario.checks.idle_settings import find_empty_shares, find_late_rounds
+from fedsim.scenario.checks.idle_settings import (
+    find_empty_shares,
+    find_late_rounds,
+    find_rounds_at_zero_rate,
+    list_trace_clocks,
+)
 from fedsim.scenario.checks.memory_warnings import explain_outsized_stored_updates, find_ineffective_memory_options
 from fedsim.scenario.checks.no_participants import explain_why_no_client_update_arrives
 from fedsim.scenario.checks.privacy_validity import list_uncovered_uses
@@ -129,6 +134,7 @@ def _find_idle_settings(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], s
     if outsized := explain_outsized_stored_updates(scenario):
         yield ("memory", "of"), outsized
     yield from find_late_rounds(scenario)
+    yield from find_rounds_at_zero_rate(scenario)
     if scenario.num_clients is not None and not scenario.pooled:
         yield from find_empty_shares(scenario, scenario.num_clients)
 
@@ -139,15 +145,15 @@ def _find_server_type_warnings(scenario: Scenario) -> Iterator[tuple[tuple[str, 
     An example is a strategy for asynchronous training that is used with a synchronous server.
     """
     server, rule = scenario.buffered_server, scenario.strategy.rule
-    trace_s = getattr(scenario.participation, "round_s", None)
     if server is None:
         if rule is not None and rule.asynchronous:
             text = f"{scenario.strategy.name} runs in synchronous rounds here, so no update is stale"
             yield ("strategy", "name"), f"{text}; for asynchronous training, add `server: {{kind: buffered}}`"
-    elif server.simulates_update_arrival_times and isinstance(trace_s, int | float) and trace_s != server.round_s:
-        text = f"one round covers {trace_s:g} s of the trace, but lasts {server.round_s:g} simulated seconds"
-        remedy = "set server.round_s equal to participation.round_s, so that the trace advances with simulated time"
-        yield ("participation", "round_s"), f"{text}; {remedy}"
+    elif server.simulates_update_arrival_times:
+        for path, trace_s in list_trace_clocks(scenario):
+            if trace_s != server.round_s:
+                text = f"one round covers {trace_s:g} s of the trace, but lasts {server.round_s:g} simulated seconds"
+                yield path, f"{text}; set server.round_s equal to it, so that the trace advances with simulated time"
     elif server.arrivals is not None and scenario.devices is not None and scenario.devices.deadline_s is not None:
         yield ("devices", "deadline_s"), "has no effect, because `server.arrivals` lists the updates that arrive"
 
