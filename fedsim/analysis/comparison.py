@@ -225,8 +225,10 @@ class Comparison:
     def series(self, metric: str, label: str) -> list[tuple[Any, Any]]:
         """Return one strategy's curves of a metric, as a (rounds, values) pair for each seed.
 
-        Failed runs are left out, unless all runs of the strategy failed.
+        Failed runs are left out, unless all runs of the strategy failed. An unknown label has no curves.
         """
+        if label not in self._results.drawn:
+            return []
         curves = self._results.read_curves(metric, label, drawn=True)
         return [curves[seed] for seed in self.seeds if seed in curves]
 
