@@ -32,6 +32,8 @@ def check_out(commit: str, tree: Path) -> str:
     info = tree / f"{project['name'].replace('-', '_')}-{project['version']}.dist-info"
     info.mkdir()
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {project['name']}\nVersion: {project['version']}\n")
+    if (build := tree / "clients/kernels/native/build.py").exists():
+        subprocess.run([sys.executable, "-P", build], check=True)
     return str(project["version"])
 
 

@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 import fedsim
+from fedsim.analysis.cards.files import read_card_json
+from fedsim.cli import main
 from fedsim.engine.run.folder import RunMetadata
 from tests.compat.freeze import RELEASES
 
@@ -85,3 +87,13 @@ def test_a_run_with_a_corrected_result_is_trained_again_with_a_reason(unpack: Un
     assert point.outcome is not None
     assert not point.outcome.was_reused
     assert "FedNova" in point.outcome.rerun_reason
+
+
+def test_the_record_of_a_tuned_card_replaces_its_runs(unpack: Unpack) -> None:
+    unpack("0.5")
+    shutil.rmtree("runs")
+    record = Path("card.jsonl").read_bytes()
+    assert main(["reproduce", "tuned-card.yaml", "--record", "card.jsonl", "--out", "again", "--parallel", "1"]) == 0
+    assert list(Path("again").rglob("params.npz")) == []
+    assert Path("card.jsonl").read_bytes() == record
+    assert read_card_json(Path("again"))["title"] == "A small card"

@@ -46,6 +46,7 @@ CNN = IMAGES | {"model": {"name": "cnn", "channels": [8, 16], "dense": []}}
 MOMENTUM = {"client": BASE["client"] | {"momentum": 0.9, "weight_decay": 0.01}}
 DP_SGD = {"privacy": {"kind": "dp_sgd", "clip": 1.0, "noise": 0.5, "delta": 1e-3}}
 CROWD = {"data": {"dataset": "digits", "clients": 12}, "participation": {"kind": "full"}}
+NATIVE = BASE["client"] | {"kernel": "native"}
 RUNS: dict[str, dict[str, dict[str, Any]]] = {
     "0.1": {
         "exact": TOY | {"strategy": {"name": "fedstale", "beta": 0.5}},
@@ -89,6 +90,16 @@ RUNS: dict[str, dict[str, dict[str, Any]]] = {
         "dp-mlp": BASE | DP_SGD | {"model": {"name": "mlp", "hidden": [16]}},
         "dp-cnn": CNN | DP_SGD | {"client": BASE["client"] | {"batch_size": 72}},
     },
+    "0.5": {
+        "native-mlp": BASE | {"model": {"name": "mlp_dropout", "hidden": [16]}, "client": NATIVE},
+        "native-cnn": CNN | {"client": NATIVE | {"augment": ["crop", "flip"]}, "strategy": {"name": "fedvarp"}},
+        "native-clip": CNN | {"client": NATIVE | {"clip_norm": 0.05}, "strategy": {"name": "scaffold"}},
+        "native-residual": IMAGES | {"model": {"name": "./kernels.py:Residual"}, "client": NATIVE | MOMENTUM["client"]},
+        "native-moon": CNN | {"client": NATIVE, "strategy": {"name": "moon"}},
+        "grouped": IMAGES | {"model": {"name": "./refused.py:Grouped"}},
+        "shape-test": IMAGES | {"model": {"name": "./refused.py:Flexible"}},
+        "one-example": BASE | {"client": BASE["client"] | {"batch_size": 1}, "model": {"name": "mlp", "hidden": [8]}},
+    },
 }
 """Scenarios by the first release that supports them."""
 # Without `engine`, so that each release uses its own default.
@@ -105,6 +116,11 @@ CARD = COMPARE | {
         "quick": {"rounds": 2},
     }
 }
+TUNED_CARD = CARD | {
+    "card": CARD["card"] | {"tune": {"grid": {"client.lr": [0.25, 0.5]}, "metric": "train_loss", "trials": {}}}
+}
+DEPLOYED = {"fedstale": {"probabilities": "estimated", "beta": "auto"}, "fedvarp": {}}
+"""The options of each rule that is deployed with Flower."""
 
 RULE = '''"""A plugin whose state gains dataclasses that its first state does not have."""
 
@@ -208,6 +224,25 @@ class Frozen(nn.Sequential):
         super().__init__(nn.Conv2d(3, 8, 5).requires_grad_(False), nn.MaxPool2d(4), nn.Flatten(), nn.Linear(72, 2))
 """
 """A model for each kernel that no built-in model reaches cheaply."""
+REFUSED = """from torch import nn
+
+
+class Grouped(nn.Sequential):
+    def __init__(self):
+        layers = nn.Conv2d(3, 6, 3, groups=3), nn.ReLU6(), nn.MaxPool2d(7)
+        super().__init__(*layers, nn.Flatten(), nn.Linear(24, 2))
+
+
+class Flexible(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.conv, self.head = nn.Conv2d(3, 8, 3), nn.Linear(8, 2)
+
+    def forward(self, x):
+        x = self.conv(x).relu()
+        return self.head(x.mean((2, 3)) if x.dim() > 2 else x)
+"""
+"""Models that the native kernel of release 0.5 left to PyTorch."""
 
 
 def fingerprint() -> str:
@@ -256,6 +291,8 @@ def write_inputs(release: str) -> None:
         Path("kernels.py").write_text(KERNELS)
         images = generator.integers(0, 4, (37, 3, 16, 16), np.uint8)
         np.savez("data/images.npz", x=images[np.arange(400) % 37], y=np.arange(400) % 37 % 2)
+    if release >= "0.5":
+        Path("refused.py").write_text(REFUSED)
 
 
 def write_runs(release: str) -> None:
@@ -284,9 +321,26 @@ def write_studies(release: str) -> None:
         command("reproduce", scenario_file("card", CARD), "--out", "runs/card", *serial)
     if release >= "0.4":
         command("compare", scenario_file("networks", CNN | {"compare": COMPARE["compare"]}), "--seeds", "1", *serial)
+    if release >= "0.5":
+        command("reproduce", scenario_file("tuned-card", TUNED_CARD), "--record", "card.jsonl", *serial)
     for path in [*Path("runs").rglob("*")]:  # Pictures and pages are large, and fedsim never reads them.
         if path.suffix in (".png", ".html", ".svg", ".pdf"):
             path.unlink()
+
+
+def deploy_rule(rule: str, rounds: int, out: str) -> Any:
+    """Train with Flower's messages, and return the model. One of three nodes is missing in each round."""
+    from tests.flower.superlink import SuperLink, deploy, descend
+
+    nodes = {round: {5 + client: client for client in range(3) if client != round % 3} for round in range(1, 8)}
+    first = ROUNDS + 1 if Path(out).exists() else 1
+    return deploy(SuperLink(nodes[first], "partition-id", descend), rule, rounds, nodes, out=out, **DEPLOYED[rule])
+
+
+def write_deployments() -> None:
+    for rule in DEPLOYED:
+        deploy_rule(rule, ROUNDS, f"deployments/{rule}")
+        deploy_rule(rule, MORE_ROUNDS, f"longer-deployments/{rule}")
 
 
 def write_spool() -> None:
@@ -303,5 +357,7 @@ if __name__ == "__main__":
     write_inputs(sys.argv[1])
     write_runs(sys.argv[1])
     write_studies(sys.argv[1])
+    if sys.argv[1] >= "0.5":
+        write_deployments()
     write_spool()
     Path("machine.json").write_text(json.dumps({"fingerprint": fingerprint()}))
