@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.core.aggregation_requests import AddRows, Vector, add_weighted_rows
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 
@@ -77,6 +78,24 @@ class LaneResult:
         velocity: npt.NDArray[np.float32] | None = optimizer_state
         kept: npt.NDArray[np.float32] | None = optimizer_state
         at = select_clients
+
+
+def _compute_squared_norms(rows: npt.NDArray[np.float32]) -> Vector:
+    return np.asarray(np.einsum("ij,ij->i", rows, rows, dtype=np.float64))
+
+
+@dataclass(frozen=True)
+class Float64Sums:
+    """How a kernel's float32 updates (C, d) are summed in float64. The defaults use NumPy, or its interface on a GPU.
+
+    Attributes
+    ----------
+    add_rows : adds weighted updates to a total, as `add_weighted_rows` does.
+    compute_squared_norms : returns each update's squared norm.
+    """
+
+    add_rows: AddRows = add_weighted_rows
+    compute_squared_norms: Callable[[npt.NDArray[np.float32]], Vector] = _compute_squared_norms
 
 
 class Kernel(Protocol):

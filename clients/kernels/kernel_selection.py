@@ -8,21 +8,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-import numpy as np
-import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
-from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
+from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS, Float64Sums
 from fedsim.clients.kernels.convnets.convnet_tracing import TracedLayerSequence, trace_module_into_layer_sequence
 from fedsim.clients.kernels.convnets.convolution import ConvolutionSpeedups, find_convolution_speedups
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult
 from fedsim.clients.kernels.lanes.stateful_layers import LaneLayers
-from fedsim.clients.kernels.native import sums as native_sums
 from fedsim.clients.kernels.native.plan import NativePlan
+from fedsim.clients.kernels.native.sums import NATIVE_SUMS
 from fedsim.core import LocalTrainingConfig
-from fedsim.core.aggregation_requests import AddRows, Vector, add_weighted_rows
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.models import Model
 from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
@@ -41,6 +38,7 @@ MIN_CPU_VMAP_CLIENTS = 5
 """On a CPU, a step under `vmap` has the overhead of three or four plain steps, so fewer clients train in turn."""
 MAX_CPU_VMAP_BYTES = 1 << 20
 """`vmap` saves only overhead. On a CPU, that is a small part of the step of a client that needs more memory."""
+_NUMPY_SUMS = Float64Sums()
 
 
 @dataclass(frozen=True)
@@ -81,15 +79,9 @@ class KernelChoice:
         return self.kernel in ("sequential", "native") or (self.kernel in TUNED_KERNELS and self.lane_size == 1)
 
     @property
-    def add_rows(self) -> AddRows:
-        """The function that adds this kernel's weighted updates to a float64 sum."""
-        return add_weighted_rows if self.native is None else native_sums.add_rows
-
-    def compute_squared_norms(self, updates: npt.NDArray[np.float32]) -> Vector:
-        """Return each update's squared norm in float64."""
-        if self.native is None:
-            return np.asarray(np.einsum("ij,ij->i", updates, updates, dtype=np.float64))
-        return native_sums.compute_squared_norms(updates)
+    def sums(self) -> Float64Sums:
+        """The functions that sum this kernel's updates."""
+        return _NUMPY_SUMS if self.native is None else NATIVE_SUMS
 
 
 def choose_kernel(

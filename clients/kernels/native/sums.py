@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.clients.kernels.base import Float64Sums
 from fedsim.clients.kernels.native.arrays import as_floats, get_address
 from fedsim.clients.kernels.native.library import load_library
 from fedsim.core.aggregation_requests import Vector, add_weighted_rows
@@ -35,3 +36,6 @@ def add_rows(total: Vector | None, weights: Vector, rows: npt.NDArray[Any]) -> V
 def compute_squared_norms(rows: npt.NDArray[np.float32]) -> Vector:
     """Return the squared norm of each row."""
     return np.array([load_library().fedsim_sum_squares(row.ctypes.data, row.size) for row in as_floats(rows)])
+
+
+NATIVE_SUMS = Float64Sums(add_rows, compute_squared_norms)
