@@ -1,6 +1,7 @@
 """Whole runs with the native kernel: the choice, the methods, the engines and failures."""
 
 from collections import Counter
+from platform import machine
 
 import numpy as np
 import pandas as pd
@@ -8,7 +9,8 @@ import pytest
 import torch
 
 import fedsim
-from fedsim.clients.kernels.native import memory
+from fedsim.clients.kernels.native import client, memory
+from fedsim.clients.kernels.native.clipping import can_clip
 from fedsim.clients.kernels.native.examples import Dataset, Examples
 from fedsim.clients.kernels.native.network import Network, Sgd
 from fedsim.clients.training_timeout import ClientTimeoutError, enforce_deadline
@@ -40,7 +42,7 @@ METHODS = {
     "frozen-buffers": ("train", {"model": NORMALIZED["model"] | {"buffers": "frozen"}}),
     "dropout": ("differentiate", {"task": {"loss": USER + "negative_log_likelihood"}}),
     "adam": ("differentiate", {"strategy": "gossip", "client": {"optimizer": "adam", "eps": 0.01, "lr": 0.01}}),
-    "clipping": ("differentiate", {"strategy": "scaffold", "client": {"clip_norm": 0.1, "nesterov": True, **HEAVY}}),
+    "nesterov": ("differentiate", {"strategy": "scaffold", "client": {"clip_norm": 0.1, "nesterov": True, **HEAVY}}),
     "apfl": ("differentiate", {"personal": {"method": "apfl"}}),
     "dp-sgd": ("differentiate", PRIVATE),
     "dp-sgd-fedbabu": ("differentiate", PRIVATE | BUILT_IN | {"personal": {"method": "fedbabu"}}),
@@ -95,6 +97,28 @@ def test_a_method_runs_in_the_library_and_agrees_with_pytorch(method, run, monke
     assert read_kernel(ours) == "native" != read_kernel(theirs)
     assert calls[function] >= 8
     assert_runs_agree(ours, theirs)
+
+
+@pytest.mark.parametrize(
+    ("function", "settings", "options"),
+    [
+        ("train", BUILT_IN | {"strategy": "fedvarp"}, {"clip_norm": 1.0}),
+        ("train", NORMALIZED | {"strategy": "scaffold"}, HEAVY),
+        ("train", BUILT_IN | {"strategy": "feddyn"}, {"proximal_mu": 2.0, **HEAVY}),
+        ("descend", {"task": {"loss": USER + "smoothed"}}, HEAVY),
+        (None, BUILT_IN | {"personal": {"method": "fedbabu"}}, {}),
+    ],
+)
+def test_clipping_in_the_library_has_the_bits_of_clipping_in_pytorch(function, settings, options, run, monkeypatch):
+    settings, calls, call = settings | {"client": {"clip_norm": 0.1} | options}, Counter(), Network._run
+    monkeypatch.setattr(Network, "_run", lambda network, name: (calls.update([name]), call(network, name)))
+    monkeypatch.setattr(client, "can_clip", lambda *_: False)
+    expected, before = read_model(run(**settings)), calls.copy()
+    monkeypatch.setattr(client, "can_clip", can_clip)
+    assert read_model(run(**settings)).tobytes() == expected.tobytes()
+    # Other builds of PyTorch round differently, and then keep the step.
+    if function and machine() == "x86_64":
+        assert calls[function] >= 2 * before[function] + 8
 
 
 def test_the_library_reads_the_same_batches_as_python(run, monkeypatch):

@@ -1,7 +1,7 @@
 """One client's local steps, at the first of the native library's three levels that its method allows.
 
-1. SGD on the cross-entropy runs in the library, from the dataset to the trained weights.
-2. Other optimizers and clipping get each gradient from the library.
+1. SGD on the cross-entropy, clipped or not, runs in the library, from the dataset to the trained weights.
+2. Other optimizers get each gradient from the library.
 3. Other losses and step hooks run in PyTorch, between the library's forward and backward pass.
 """
 
@@ -22,6 +22,7 @@ from fedsim.clients.batches import Batches
 from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.native.arrays import Floats, as_floats
 from fedsim.clients.kernels.native.built_in_model import BuiltInModel
+from fedsim.clients.kernels.native.clipping import can_clip
 from fedsim.clients.kernels.native.examples import Batch, Dataset, Examples
 from fedsim.clients.kernels.native.model import HookedNetworks, NativeModel
 from fedsim.clients.kernels.native.network import BatchLoss, Network, Sgd
@@ -58,10 +59,7 @@ class Workspace:
         self.settings = OptimizerStepSettings.from_config(runner.work)
         self.weights = plan.program.allocate_vector()
         self.is_random = bool(plan.program.dropouts) or (runner.loss.is_custom and not plan.has_cross_entropy)
-
-    @cached_property
-    def gradient(self) -> Floats:
-        return self.plan.program.allocate_vector()
+        self.can_clip = can_clip(self.settings, len(self.weights))
 
     @cached_property
     def hooked_networks(self) -> HookedNetworks:
@@ -97,7 +95,10 @@ class Client:
         self._stride = lane.batches.positions.shape[2]
         adjustments, runner = lane.adjustments, space.runner
         self._derive_key = partial(derive_step_seed, runner.seed, lane.batches.round, self._id)
-        self._is_sgd = space.settings.is_heavy_ball and adjustments.mask is None and adjustments.adaptive_lr is None
+        # The library takes the norm of one flat vector, and hooks may leave tensors without a gradient.
+        clips = space.can_clip and lane.hooks is None and not (lane.settings.frozen or lane.settings.private)
+        is_known = space.settings.is_heavy_ball or clips
+        self._is_sgd = is_known and adjustments.mask is None and adjustments.adaptive_lr is None
         self._augment = (
             TrainingImageAugmenter(runner.work.augment, runner.seed, lane.batches.round)
             if runner.work.augment
@@ -140,16 +141,9 @@ class Client:
         return self._take_steps((Batch(examples, k * self._stride, n) for k, n in enumerate(self._sizes)), is_fused)
 
     def _describe_sgd(self) -> Sgd:
-        settings, shift = self._lane.settings, self._lane.adjustments.shift
-        work = settings.work
-        return Sgd(
-            momentum=work.momentum,
-            decay=work.weight_decay + settings.decay,
-            pull=work.proximal_mu,
-            velocity=self._lane.slots[self._row] if work.momentum else None,
-            shift=None if shift is None else as_floats(shift[self._row]),
-            start=self.start if work.proximal_mu else None,
-        )
+        lane, shifts = self._lane, self._lane.adjustments.shift
+        shift = None if shifts is None else as_floats(shifts[self._row])
+        return Sgd.from_settings(lane.settings, lane.slots[self._row], shift, self.start)
 
     def _select_examples(self, dataset: Dataset) -> Examples:
         positions = self._lane.batches.positions[self._row, : len(self._sizes)]
@@ -233,7 +227,7 @@ class Client:
             with nullcontext() if weights is self._space.weights else self._model.holding(torch.from_numpy(weights)):
                 loss, flat = self._lane.hooks.compute_gradient(batch)
             return loss.item(), as_floats(flat.numpy())
-        gradient = self._space.gradient
+        gradient = self._network.gradient
         self._network.load(weights, self.statistics)
         return self._network.compute_gradient(
             self._draw_masks(batch, number), gradient, self._find_loss(batch.examples)
@@ -263,9 +257,9 @@ class Client:
             self._network.descend(gradient, settings.rate)
             return
         # The optimizer overwrites the gradient, and a hook may need its own again.
-        if gradient is not self._space.gradient:
-            np.copyto(self._space.gradient, gradient)
-        parts = self._split(self._space.gradient)
+        if gradient is not self._network.gradient:
+            np.copyto(self._network.gradient, gradient)
+        parts = self._split(self._network.gradient)
         self._stacked.apply_gradients(settings, parts, find_unused_tensors(parts, unused))
 
     def _split(self, vector: Any) -> tuple[Tensor, ...]:

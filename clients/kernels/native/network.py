@@ -6,6 +6,7 @@ import ctypes
 import sys
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from math import prod
 from typing import Any
 
@@ -22,6 +23,7 @@ from fedsim.clients.kernels.native.library import load_library
 from fedsim.clients.kernels.native.lowering import Program
 from fedsim.clients.kernels.native.memory import Memory, describe_parameters
 from fedsim.clients.kernels.native.structs import Mode
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 
 PASS_EXAMPLES = 256
 """A larger batch is split, unless its examples depend on each other."""
@@ -44,6 +46,25 @@ class Sgd:
     velocity: Floats | None = None
     shift: Floats | None = None
     start: Floats | None = None
+    clip_norm: float = 0.0
+    shift_decay: float = 0.0
+
+    @classmethod
+    def from_settings(
+        cls, settings: OptimizerStepSettings, velocity: Floats, shift: Floats | None, start: Floats
+    ) -> Sgd:
+        work = settings.work
+        clips = work.clip_norm is not None
+        return cls(
+            momentum=work.momentum,
+            decay=work.weight_decay if clips else work.weight_decay + settings.decay,
+            pull=work.proximal_mu,
+            velocity=velocity if work.momentum else None,
+            shift=shift,
+            start=start if work.proximal_mu else None,
+            clip_norm=work.clip_norm or 0.0,
+            shift_decay=settings.decay if clips else 0.0,
+        )
 
 
 class Network:
@@ -72,7 +93,11 @@ class Network:
         self._dropout_layers = [program.nodes.index(node) for node, _, _ in program.dropouts]
         self._result_shapes = [program.output_shape, *((value.channels,) for value in program.features)]
         self._rows = allocate(0)
-        self._gradient: Floats | None = None
+
+    @cached_property
+    def gradient(self) -> Floats:
+        """Room for a gradient, which a step may overwrite."""
+        return self.program.allocate_vector()
 
     def load(self, weights: Floats, statistics: Floats) -> None:
         """Use these vectors, without copying them."""
@@ -91,6 +116,7 @@ class Network:
     def use_optimizer(self, sgd: Sgd) -> None:
         struct = self.call.sgd
         struct.momentum, struct.decay, struct.pull = sgd.momentum, sgd.decay, sgd.pull
+        struct.clip_norm, struct.shift_decay = sgd.clip_norm, sgd.shift_decay
         for name in ("velocity", "shift", "start"):
             self._point(struct, name, getattr(sgd, name), self._size)
 
@@ -112,6 +138,8 @@ class Network:
         self._check_size(min(sizes))
         self._read(Batch(examples, (len(sizes) - 1) * stride, max(sizes)))
         call, count = self.call, 1 + _CALL_PRODUCTS // (self.program.products * max(sizes) + 10**4)
+        if call.sgd.clip_norm:
+            self._point(call, "gradient", self.gradient, self._size)
         call.stride = stride
         call.loss = 0.0
         for first in range(0, len(sizes), count):
@@ -124,17 +152,15 @@ class Network:
 
     def take_step(self, batch: Batch, rate: float, loss: BatchLoss | None = None) -> float:
         """Take one SGD step, and return the loss. By default, that is the mean cross-entropy."""
-        if batch.size <= self.pass_limit:
+        if batch.size <= self.pass_limit and not self.call.sgd.clip_norm:
             self.call.sgd.rate = rate
             return self._differentiate([batch], Mode.DESCEND, 1 / batch.size, loss)
-        if self._gradient is None:
-            self._gradient = self.program.allocate_vector()
-        value = self.compute_gradient(batch, self._gradient, loss)
-        self.descend(self._gradient, rate)
+        value = self.compute_gradient(batch, self.gradient, loss)
+        self.descend(self.gradient, rate)
         return value
 
     def descend(self, gradient: Floats, rate: float) -> None:
-        """Take one SGD step with a given gradient."""
+        """Take one SGD step with a given gradient. Clipping overwrites it."""
         self._point(self.call, "gradient", gradient, self._size)
         self.call.sgd.rate = rate
         self._run("descend")

@@ -49,7 +49,7 @@ class Layer(Structure):
 
 
 class Sgd(Structure):
-    _fields_ = _declare((c_void_p, "velocity shift start"), (c_float, "rate momentum decay pull"))
+    _fields_ = _declare((c_void_p, "velocity shift start"), (c_float, "rate momentum decay pull clip_norm shift_decay"))
 
 
 class Examples(Structure):

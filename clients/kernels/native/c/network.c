@@ -65,6 +65,10 @@ void fedsim_differentiate(Call *call) {
 
 /* Take an SGD step with the call's gradient. */
 void fedsim_descend(Call *call) {
+    if (call->sgd.clip_norm > 0) {
+        take_clipped_step(call);
+        return;
+    }
     call->mode = DESCEND;
     FOR (k, call->num_parameters) deliver(call, call->parameters + k, 0, call->gradient + call->parameters[k].offset);
 }
@@ -72,13 +76,16 @@ void fedsim_descend(Call *call) {
 /* Take SGD steps on the cross-entropy, and add each batch's mean loss to the call's. */
 void fedsim_train(Call *call) {
     Call step = *call;
-    step.mode = DESCEND;
+    /* Clipping needs the whole gradient before any weight moves. */
+    bool clips = call->sgd.clip_norm > 0;
+    step.mode = clips ? STORE : DESCEND;
     FOR (k, call->steps) {
         step.first = call->first + k * call->stride;
         step.batch = call->sizes[k];
         step.loss_scale = 1 / (double)step.batch;
         step.sgd.rate = (float)call->rates[k];
         fedsim_differentiate(&step);
+        if (clips) take_clipped_step(&step);
         call->loss += step.loss;
     }
 }

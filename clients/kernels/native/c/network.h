@@ -71,11 +71,12 @@ typedef struct {
 } Layer;
 
 /* g += decay w + shift + pull (w - start);  velocity = momentum velocity + g;  w -= rate velocity.
- * The vectors are flat. A null one leaves its term out. */
+ * The vectors are flat. A null one leaves its term out. With a positive `clip_norm`, the first of these becomes
+ * g += shift + shift_decay w + pull (w - start);  g *= min(1, clip_norm / (|g| + 1e-6));  g += decay w. */
 typedef struct {
     float *velocity;
     const float *shift, *start;
-    float rate, momentum, decay, pull;
+    float rate, momentum, decay, pull, clip_norm, shift_decay;
 } Sgd;
 
 /* A dataset, as [example][channel][row][column], and the examples to read from it. */
@@ -162,6 +163,7 @@ void undo_relu(const Layer *layer, Index n);
 double cross_entropy(const Call *call, const Tensor *logits);
 void dense_add_gradient(const Call *call, const Layer *layer, const float *dy, Index dy_row);
 void add_clipped_gradients(const Call *call);
+void take_clipped_step(const Call *call);
 
 /* Use `count` entries of a parameter's gradient, from entry `first`, as the mode says. `n` is for PER_EXAMPLE. */
 void deliver_part(const Call *call, const Parameter *p, Index n, const float *gradient, Index first, Index count);
