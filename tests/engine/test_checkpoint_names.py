@@ -20,7 +20,7 @@ NAMES = {
     "progress.ledger": {"effective", "last_seen", "traffic_bytes", "virtual_s"},
     "progress.ledger.weights": {"cutoffs", "rounds", "square", "total"},
     "pause": {"cause", "longest_before", "rounds", "trained"},
-    "watch": {"best", "finite", "is_model_new", "last", "sent_bytes", "since", "virtual_s"},
+    "watch": {"best", "finite", "last", "sent_bytes", "since", "virtual_s"},
 }
 """The array names in a FedAU checkpoint of format 1, by prefix."""
 

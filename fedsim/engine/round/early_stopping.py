@@ -21,7 +21,8 @@ class EarlyStopping:
     values_since_best : the number of values that were observed after the best one.
     sent_bytes, virtual_s : the bytes sent and the simulated seconds of the whole run so far.
     finite : whether the model is free of NaN and infinity.
-    is_model_new : whether the model has changed since the latest value. If not, patience ignores the next one.
+    is_model_counted : whether the latest value is of the current model, so that patience ignores the next one.
+        None until the first round or value; the checkpoints of release 0.1 may lack only such fields.
     """
 
     latest_value: float = field(default=nan, metadata={SAVED_AS: "last"})
@@ -30,13 +31,13 @@ class EarlyStopping:
     sent_bytes: float = 0.0
     virtual_s: float = 0.0
     finite: bool = True
-    is_model_new: bool = True
+    is_model_counted: bool | None = None
 
     def add_round(self, stop: EarlyStoppingConfig, values: Mapping[str, float], *, is_changed: bool) -> EarlyStopping:
         """Return the state after a round with these metrics, which may have changed the model."""
         state = self.add_round_traffic_and_time(values)
         if is_changed:
-            return replace(state, is_model_new=True).observe_metrics(stop, values)
+            return replace(state, is_model_counted=False).observe_metrics(stop, values)
         # The update of an empty round is 0, which is no sign of convergence.
         if stop.metric == "update_norm" and values.get("empty_round"):
             return state
@@ -63,10 +64,10 @@ class EarlyStopping:
             return self
         value = float(values[stop.metric])
         is_better = value > self.best_value if higher_is_better(stop.metric) else value < self.best_value
-        state = replace(self, latest_value=value, is_model_new=False)
+        state = replace(self, latest_value=value, is_model_counted=True)
         if is_better or isnan(self.best_value):
             return replace(state, best_value=value, values_since_best=0)
-        return replace(state, values_since_best=self.values_since_best + self.is_model_new)
+        return replace(state, values_since_best=self.values_since_best + (not self.is_model_counted))
 
     def is_stopping_for_lack_of_progress(self, stop: EarlyStoppingConfig, round: int) -> bool:
         """Return whether early stopping ends the run because its metric is not improving enough.

@@ -76,7 +76,7 @@ class RunState(Generic[ProgressT]):
     progress: ProgressT
     early_stopping: EarlyStopping = field(metadata={SAVED_AS: "watch"})
     privacy: Spending | None = None
-    pause: Pause = field(default_factory=Pause)
+    pause: Pause | None = None
 
 
 @dataclass(frozen=True)
@@ -231,7 +231,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         self._progress, self.early_stopping = state.progress, state.early_stopping
         self.restore_strategy_state(state.progress)
         self.privacy.restore(state.privacy, state.progress.round)
-        self.pauses.pause = state.pause
+        self.pauses.pause = state.pause or Pause()
 
     def _determine_run_status(self, rounds: int) -> str:
         """Return the run's status: "diverged", "stopped" (early), or otherwise "completed". Record any stop reason."""
