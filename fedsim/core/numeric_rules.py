@@ -9,6 +9,8 @@ from dataclasses import dataclass, replace
 class NumericRules:
     """What a run may use. Every field is true for a new run, and `a & b` allows what both allow."""
 
+    checks_joined_lanes: bool = True
+    """Join a run's lanes only where that changes no bit on this machine."""
     native: bool = True
     """Train and evaluate with the C library."""
     chunks_dp_sgd: bool = True
@@ -37,7 +39,8 @@ class NumericRules:
 
 
 CURRENT_RULES = NumericRules()
-_RELEASE_0_4 = NumericRules(native=False, chunks_dp_sgd=False)
+_RELEASE_0_5 = NumericRules(checks_joined_lanes=False)
+_RELEASE_0_4 = replace(_RELEASE_0_5, native=False, chunks_dp_sgd=False)
 KERNELS_OF_0_3 = replace(
     _RELEASE_0_4,
     avoids_vmap=False,
@@ -51,7 +54,7 @@ RULES_BY_FORMAT = {
     1: replace(KERNELS_OF_0_3, head_by_order=False, sizes_by_memory=False),  # Releases 0.1 and 0.2
     2: replace(KERNELS_OF_0_3, head_by_order=False),  # Release 0.3
     3: _RELEASE_0_4,
-    4: CURRENT_RULES,  # Release 0.5
+    4: _RELEASE_0_5,
     5: CURRENT_RULES,
 }
 """The rules of each release, by the format of the run folders that it writes."""

@@ -4,7 +4,8 @@ A lane is a group of one node's clients that train together. The joined lanes ma
 
 A client's result depends on its lane in only two ways: the size to which each step's batches are padded, and which
 examples fall into the SIMD remainder of the softmax. Lanes with the same padding and the same step settings can be
-joined. Products and sums round the same way for any number of clients, and the `stack` kernel handles the remainders.
+joined. The `stack` kernel handles the remainders, and `joining_check` finds the shapes whose products or sums round
+differently for another number of clients. Lanes with such a shape are not joined.
 
 On a CPU, the results are therefore bitwise identical. On a GPU they can differ in rounding, because cuBLAS chooses its
 algorithm by the number of matrices in a batch. GPU lanes are joined only with `engine.deterministic: false`.
@@ -29,6 +30,7 @@ from fedsim.clients.batches import Batches, BatchSizes, draw_batches
 from fedsim.clients.device_arrays import view_array_as_tensor, view_tensor_as_array
 from fedsim.clients.kernels.base import Kernel, LaneResult
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, may_apply_random_transforms
+from fedsim.clients.kernels.lanes.joining_check import is_joining_exact
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
 from fedsim.clients.kernels.lanes.stacked_mlp import (
     MlpTrainingStepper,
@@ -370,7 +372,25 @@ def _group_batchable_lanes(drawn: Sequence[_LaneWithMinibatches]) -> list[list[_
         )
         for sampled in (first, *others):
             kind.setdefault((sampled.lane.capacity, sampled.widths), []).append(sampled)
-    return [group for kind in kinds.values() for group in kind.values()]
+    return [part for kind in kinds.values() for group in kind.values() for part in _split_if_inexact(group)]
+
+
+def _split_if_inexact(group: list[_LaneWithMinibatches]) -> list[list[_LaneWithMinibatches]]:
+    """Split lanes with the same shapes and step settings if joining them would change a bit on this machine."""
+    first = group[0]
+    kernel = first.kernel
+    if len(group) == 1 or kernel.device.type != "cpu":
+        return [group]
+    is_plain_sgd = kernel.step_settings.for_round(first.lane.round, first.adjustments).is_plain_sgd
+    if all(
+        is_joining_exact(kernel.layout, width, first.lane.capacity, is_plain_sgd=is_plain_sgd)
+        for width in set(first.widths)
+    ):
+        return [group]
+    if kernel.work.rules.checks_joined_lanes:
+        return [[sampled] for sampled in group]
+    # A stored run keeps the rounding that it had alone, where its own lanes were joined.
+    return [[*own] for _, own in groupby(group, lambda sampled: sampled.kernel)]
 
 
 def _pack_lanes_up_to_max_clients(group: Sequence[_LaneWithMinibatches]) -> list[list[_LaneWithMinibatches]]:
@@ -435,7 +455,9 @@ def _train_lanes_as_one_batch(
         params = view_array_as_tensor(pool)
     order = joined.batches.client_order_by_step_count
     stepper = None
-    if lead.device.type == "cpu":  # Only a CPU has the softmax remainders that this loss reproduces.
+    # Only a CPU has the softmax remainders that this loss reproduces. Its gradient has other strides than the plain
+    # loss's, which changes the rounding of a lone client.
+    if lead.device.type == "cpu" and (len(part) > 1 or not lead.work.rules.checks_joined_lanes):
         stepper = MlpTrainingStepper(lead.layout, MultiLaneCrossEntropy(lanes=lanes if order is None else lanes[order]))
     adjustments = part[0].adjustments
     if adjustments.shift is not None:
