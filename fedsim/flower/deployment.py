@@ -14,7 +14,7 @@ import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -30,7 +30,7 @@ from fedsim.core.errors import NoCheckpointError
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.core.state_serialization import Arrays, pack_state, restore_state
 from fedsim.engine.run.folder import METADATA_ERRORS, PARAMS_FILE, RunFolder, describe_scenario_differences
-from fedsim.flower.replies import FlatModel
+from fedsim.flower.flat_model import FlatModel
 from fedsim.flower.roster import Roster
 from fedsim.metrics import new_run_id
 from fedsim.participation.schedules.file import SCHEDULE_FORMAT, write_npz_atomically
@@ -43,6 +43,7 @@ from fedsim.system.files import atomic_write, check_path_is_valid, remove_tempor
 DEPLOYMENT_FORMAT = VersionedFormat("deployment")
 SETTINGS_FILE, SCHEDULE_FILE, REPLAY_FILE = "deployment.json", "schedule.npz", "replay.yaml"
 INITIAL_MODEL_FILE = "initial.safetensors"
+KEPT = "#kept."
 
 
 @dataclass(frozen=True)
@@ -134,13 +135,16 @@ class Deployment:
         with _reading(self._state_file):
             arrays = _read_arrays(self._state_file)
             state = restore_state(initial, arrays, [plugin.module for plugin in find_plugins(self.scenario).values()])
+            # Release 0.5 saved every model in float32, and kept nothing beside the vector.
+            state = replace(state, params=state.params.astype(self._model.dtype, copy=False))
+            self._model.kept = {key.removeprefix(KEPT): arrays[key] for key in arrays if key.startswith(KEPT)}
             roster.restore(json.loads(arrays["#roster"].tobytes()))
             self._cohorts = arrays["#cohorts"]
             self.last_seen = arrays["#last_seen"]
             files = {client: self._get_update_file(client) for client in arrays["#stored"].tolist()}
         for client, file in files.items():
             with _reading(file):
-                stored[client] = _read_arrays(file)["delta"].reshape(self._model.layout.size)
+                stored[client] = _read_arrays(file)["delta"].reshape(self._model.layout.size).astype(self._model.dtype)
         remove_temporary_files(self.path)
         remove_temporary_files(self._state_file.parent)
         self._publish(state, roster)
@@ -158,6 +162,7 @@ class Deployment:
             "#cohorts": cohorts,
             "#last_seen": self.last_seen,
             "#stored": np.array(sorted(stored), np.int64),
+            **{KEPT + name: values for name, values in self._model.kept.items()},
         }
         write_npz_atomically(self._state_file, {**pack_state(state), **progress})
         self._cohorts = cohorts

@@ -1,11 +1,14 @@
 """The client mod that tells the server which client a SuperNode is.
 
 Flower runs a mod only for the types of message that the app handles, so the identity travels with training messages.
+A new node's first message lists the unsampled identities in its group ID, which leaves its records those of FedAvg.
 A SuperNode starts a process for each message, so this module imports nothing but Flower.
 """
 
 from __future__ import annotations
 
+import json
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from flwr.app import ConfigRecord, Context, Message, MessageType, RecordDict
@@ -14,8 +17,26 @@ if TYPE_CHECKING:
     from flwr.clientapp.typing import ClientAppCallable, Mod
 
 RECORD = "fedsim"
-"""A reply's record has `key` and `identity`. A message to a new node lists the `unsampled` identities in it."""
+"""A reply's record has `key` and `identity`. It has `skipped` if the client was not sampled."""
 PARTITION_KEY = "partition-id"
+UNSAMPLED = " unless "
+
+
+def build_group_id(round: int, unsampled: Sequence[str]) -> str:
+    """Return the group ID of a training message."""
+    return f"{round}{UNSAMPLED}{json.dumps(unsampled)}" if unsampled else str(round)
+
+
+def _read_unsampled(message: Message) -> object:
+    # A server of release 0.5 sends a record, which Flower's clipping mods would reject.
+    if RECORD in message.content.config_records:
+        unsampled = message.content.config_records[RECORD].get("unsampled")
+        message.content = RecordDict({name: record for name, record in message.content.items() if name != RECORD})
+        return unsampled
+    try:
+        return json.loads(message.metadata.group_id.partition(UNSAMPLED)[2])
+    except ValueError:
+        return None
 
 
 def identity_mod(key: str = PARTITION_KEY) -> Mod:
@@ -43,7 +64,7 @@ def identity_mod(key: str = PARTITION_KEY) -> Mod:
             raise ValueError(f"the node's config has no {key}; start the SuperNode with --node-config '{key}=...'")
         identity = str(context.node_config[key])
         record = ConfigRecord({"key": key, "identity": identity})
-        unsampled = message.content.config_records.get(RECORD, ConfigRecord()).get("unsampled")
+        unsampled = _read_unsampled(message)
         if isinstance(unsampled, list) and identity in unsampled:
             record["skipped"] = True
             return Message(RecordDict({RECORD: record}), reply_to=message)

@@ -9,6 +9,7 @@ from hashlib import sha256
 from math import sqrt
 from typing import Any
 
+import numpy as np
 from flwr.app import MetricRecord
 
 from fedsim.core.contracts import Parameters
@@ -144,14 +145,20 @@ class Reporter:
         status = "completed"
         if error is not None:
             status = "failed" if isinstance(error, Exception) else "interrupted"
+        reason = None if error is None else str(error)
+        if error is None and self.deployment.rounds and not self.deployment.last_seen.any():
+            reason = "no client has trained, so the model is the initial one"
+        # A float64 model may exceed the float32 in which it is hashed.
+        with np.errstate(over="ignore"):
+            params_hash = hash_params(params) if error is None else None
         summary = {
             **self._description,
             "status": status,
-            "reason": None if error is None else str(error),
+            "reason": reason,
             "clients": self.deployment.population.num_clients,
             "rounds": self.deployment.rounds,
             "schedule_hash": self.deployment.schedule_hash,
-            "params_sha256": hash_params(params) if error is None else None,
+            "params_sha256": params_hash,
             "final": self._final,
             "timing": summarize_timing({"round_s": self._seconds}, 0.0),
             "peak_rss_bytes": peak_rss_bytes(),

@@ -10,8 +10,8 @@ import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
-from logging import INFO, WARNING
+from dataclasses import replace
+from logging import ERROR, INFO, WARNING
 from typing import Any
 
 import numpy as np
@@ -21,21 +21,17 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result
 
 from fedsim.backends.grid import FIRST_NODE_ID, FlowerGridWithFixedNodes
-from fedsim.core import Failure, Population, Rule, ScenarioError
+from fedsim.core import Cohort, Failure, Population, Rule, ScenarioError
 from fedsim.core.contracts import Ids
 from fedsim.flower.deployment import Deployment, Saving, lock_folder
+from fedsim.flower.exchange import Exchange, compute_ttl
+from fedsim.flower.flat_model import FlatModel
 from fedsim.flower.mod import PARTITION_KEY, RECORD
-from fedsim.flower.replies import (
-    NUM_EXAMPLES_KEY,
-    ClientUpdate,
-    FlatModel,
-    InvalidReplyError,
-    average_metrics,
-    read_metrics,
-)
+from fedsim.flower.replies import NUM_EXAMPLES_KEY, ClientUpdate, InvalidReplyError, average_metrics, read_metrics
 from fedsim.flower.reporting import Reporter
 from fedsim.flower.roster import USE_MOD, Roster
 from fedsim.flower.updates import StoredUpdates
+from fedsim.flower.wrappers import NoiseWrapper, find_callers
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.server.base import RoundResult, ServerState
 from fedsim.server.strategy import RuleStrategy
@@ -47,24 +43,12 @@ POLL_INTERVAL_S = 0.1
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
 
 
-@dataclass
-class _Exchange:
-    """The messages of one round. `problems` and `updates` are by node ID, and every asked node is in one of them."""
-
-    round: int
-    grid: Grid
-    content: RecordDict
-    sampled: set[int]
-    problems: dict[int, str] = field(default_factory=dict)
-    updates: dict[int, ClientUpdate] = field(default_factory=dict)
-
-
 class ServerAppStrategy(RuleStrategy):
     """A Flower strategy that aggregates with one of fedsim's rules. Create it with `fedsim.flower.strategy`."""
 
     _model: FlatModel
     _stored: StoredUpdates
-    _exchange: _Exchange
+    _exchange: Exchange
     _cohort: Ids
 
     def __init__(
@@ -79,6 +63,7 @@ class ServerAppStrategy(RuleStrategy):
         min_available_nodes: int = 0,
         checks_examples: bool = False,
         samples_by_default: bool = False,
+        buffers: Sequence[str | int] | None = None,
     ) -> None:
         super().__init__(rule, population, lambda round: self._cohort, 1, measures_variance=saving is not None)
         self._sample_clients = choose
@@ -88,10 +73,16 @@ class ServerAppStrategy(RuleStrategy):
         self._min_available_nodes = min_available_nodes
         self._checks_examples = checks_examples
         self._samples_by_default = samples_by_default
+        self._buffers = buffers
         self._roster = Roster(population.num_clients, identities, self._warn)
         self._reporter: Reporter | None = None
         self._outcome: RoundResult | None = None
         self._send: Callable[[list[Message]], Iterable[Message]] | None = None
+        self._timeout: float | None = None
+        self._noise: NoiseWrapper | None = None
+        self._has_trained = False
+        self._told_unsampled: set[int] = set()
+        self._used_groups: set[str] = set()
         self._has_waited = False
         self._warned: set[object] = set()
 
@@ -126,8 +117,7 @@ class ServerAppStrategy(RuleStrategy):
         def send(messages: Iterable[Message]) -> Iterable[Message]:
             return grid.send_and_receive(messages, timeout=timeout)
 
-        self._send = send
-        with self._open_folder(initial_arrays, num_rounds, train_config) as finished:
+        with self._sending(send, timeout), self._open_folder(initial_arrays, num_rounds, train_config) as finished:
             if not finished:
                 evaluate = evaluate_fn if self._saving is None else end_round
                 return super().start(grid, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate)
@@ -146,6 +136,15 @@ class ServerAppStrategy(RuleStrategy):
             return result
 
     @contextmanager
+    def _sending(self, send: Callable[[list[Message]], Iterable[Message]], timeout: float) -> Iterator[None]:
+        self._send = send
+        self._timeout = timeout
+        try:
+            yield
+        finally:
+            self._send = self._timeout = None
+
+    @contextmanager
     def _open_folder(self, arrays: ArrayRecord, num_rounds: int, config: ConfigRecord) -> Iterator[int]:
         """Restore the saved deployment, if there is one, and yield its number of finished rounds."""
         if self._saving is None:
@@ -153,7 +152,9 @@ class ServerAppStrategy(RuleStrategy):
             return
         self._reset(arrays)
         train_config = {key: value for key, value in config.items() if key != "server-round"}
-        app = {"identities": self._identities, "train_config": train_config}
+        app: dict[str, Any] = {"identities": self._identities, "train_config": train_config}
+        if self._buffers:
+            app["buffers"] = self._model.layout.buffers.names
         with ExitStack() as stack:
             folder = lock_folder(self._saving.out)
             stack.callback(folder.release)
@@ -162,6 +163,7 @@ class ServerAppStrategy(RuleStrategy):
             if num_rounds < deployment.rounds:
                 text = f"{folder.path} already has {deployment.rounds} rounds; ask for at least as many"
                 raise ScenarioError(f"num_rounds: is {num_rounds}, but {text}")
+            self._has_trained = bool(deployment.last_seen.any())
             self._reporter = reporter = Reporter(deployment, num_rounds)
             stack.callback(setattr, self, "_reporter", None)
             stack.push(lambda kind, error, trace: reporter.close(self._state.params, error))
@@ -177,14 +179,20 @@ class ServerAppStrategy(RuleStrategy):
             self._reporter.deployment.save(self._cohort, self._state, self._roster, self._stored.rows)
 
     def _reset(self, arrays: ArrayRecord) -> None:
-        self._model = FlatModel(arrays)
+        positions: dict[str | int, str] = dict(enumerate(arrays))
+        self._model = FlatModel(arrays, [positions.get(buffer, str(buffer)) for buffer in self._buffers or ()])
         self.layout = self._model.layout
         self.num_buffer_values = self.layout.buffers.size
         # A user's rule may read the norms in `cohort.statistics`.
         is_custom = isinstance(self.rule, PluginConfig)
-        self._stored = StoredUpdates(self.layout, measures_norms=self.measures_variance or is_custom)
+        self._stored = StoredUpdates(self.layout, self._model.dtype, measures_norms=self.measures_variance or is_custom)
         self._outcome = None
-        self.initialize_state(self._model.flatten(arrays))
+        self._has_trained = False
+        self._used_groups = set()
+        params = self._model.adopt(arrays)
+        with np.errstate(over="ignore"):
+            rounded = params.astype(np.float32, copy=False)
+        self.state = replace(self.initialize_state(rounded), params=params)
 
     def _call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         assert method == "read_stored_columns"
@@ -193,11 +201,18 @@ class ServerAppStrategy(RuleStrategy):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Build the messages of Flower's FedAvg for the sampled clients that are connected."""
+        """Build the messages of Flower's FedAvg with `arrays`, for the sampled clients that are connected."""
         if self._saving is not None and self._reporter is None:
             raise ScenarioError("out: only the strategy's own `start` saves the rounds; call it, or remove `out`")
         if self.state is None or server_round == 1:
             self._reset(arrays)
+        else:
+            self._check_last_round_was_aggregated()
+            self.state = replace(self._state, params=self._model.adopt(arrays, self._state.params))
+        callers = find_callers()
+        self._noise = callers.noise
+        if self._noise is not None:
+            self._noise.check_rule(self.rule, self._state.rule, self.population, server_round, self._has_buffers)
         nodes = self._wait_for_nodes(grid)
         self._roster.connect(nodes)
         if isinstance(grid, FlowerGridWithFixedNodes):
@@ -208,9 +223,20 @@ class ServerAppStrategy(RuleStrategy):
             self._warn(f"no node is connected in round {server_round}; to wait instead, pass min_available_nodes=1")
         self._roster.place_anonymous_nodes()
         config["server-round"] = server_round
-        content = RecordDict({"arrays": self._model.to_record(self._state.params), "config": config})
-        self._exchange = _Exchange(server_round, grid, content, set(self._sample_clients(server_round).tolist()))
+        content = RecordDict({"arrays": arrays, "config": config})
+        sampled = set(self._sample_clients(server_round).tolist())
+        ttl = compute_ttl(self._timeout or callers.timeout)
+        self._exchange = Exchange(server_round, grid, content, sampled, ttl, self._used_groups)
         return self._ask_remaining_nodes()
+
+    @property
+    def _has_buffers(self) -> bool:
+        return self.num_buffer_values > 0
+
+    def _check_last_round_was_aggregated(self) -> None:
+        if hasattr(self, "_exchange") and not self._exchange.is_aggregated:
+            self._exchange.close()
+            self._report_no_training("the loop or a wrapper dropped the round, as Flower's do after an error reply")
 
     def _wait_for_nodes(self, grid: Grid) -> set[int]:
         # On fedsim's own grids, a missing node is absent on purpose.
@@ -233,11 +259,10 @@ class ServerAppStrategy(RuleStrategy):
         exchange, messages = self._exchange, []
         for node in self._roster.list_recipients(exchange.sampled):
             if node not in exchange.problems and node not in exchange.updates:
-                exchange.problems[node] = "did not answer"
-                content = exchange.content
-                if self._roster.is_stranger(node) and (unsampled := self._roster.list_unsampled(exchange.sampled)):
-                    content = RecordDict({**content, RECORD: ConfigRecord({"unsampled": unsampled})})
-                messages.append(Message(content, node, MessageType.TRAIN, group_id=str(exchange.round)))
+                # A node is told only once: a mod before `identity_mod` may turn a reply without arrays into an error.
+                is_new = self._roster.is_stranger(node) and node not in self._told_unsampled
+                self._told_unsampled.add(node)
+                messages.append(exchange.ask(node, self._roster.list_unsampled(exchange.sampled) if is_new else ()))
         return messages
 
     def _receive(self, replies: Iterable[Message]) -> None:
@@ -245,8 +270,7 @@ class ServerAppStrategy(RuleStrategy):
         # Sorted, so that the places of new names do not depend on who is faster.
         for reply in sorted(replies, key=lambda reply: str(_read_mod_record(reply).get("identity"))):
             node = reply.metadata.src_node_id
-            # The SuperLink answers for a dead node under its own ID.
-            if node not in exchange.problems or reply.metadata.group_id not in ("", str(exchange.round)):
+            if not exchange.is_awaited(reply):
                 continue
             if reply.has_error():
                 exchange.problems[node] = str(reply.error.reason)[-2000:]
@@ -274,18 +298,40 @@ class ServerAppStrategy(RuleStrategy):
         # this one must see every reply, so only our own `start` asks those nodes now.
         if self._send is not None and (messages := self._ask_remaining_nodes()):
             self._receive(self._send(messages))
+        exchange.is_aggregated = True
+        exchange.close()
         senders = self._roster.end_round({*exchange.problems, *exchange.updates}, exchange.updates)
         updates = {client: exchange.updates[node] for client, node in senders.items() if client in exchange.sampled}
         failures = self._report_failures(updates)
         self._check_settings(updates)
         self._cohort = np.array(list(updates), np.int64)
+        if excess := self._explain_missing_noise(server_round):
+            self._warn(f"round {server_round} is dropped, because {excess}")
+            self._report_no_training(excess)
+            return None, None
+        self._has_trained |= bool(updates)
+        if exchange.sampled:
+            self._report_no_training(next(iter(exchange.problems.values()), "no sampled client is connected"))
         task = self.build_node_training_tasks(server_round).get(0)
         outcome = self.step(server_round, [] if task is None else [self._stored.answer(task, updates)])
+        integers = [update.integers for update in updates.values()]
+        self._model.average_integers(integers, self.population.weights[self._cohort])
         metrics = average_metrics(update.metrics for update in updates.values()) if updates else None
         if self._reporter is not None:
             self._outcome = replace(outcome, failures=failures)
             self._reporter.add_app_metrics("client", metrics)
         return self._model.to_record(self._state.params), metrics
+
+    def _explain_missing_noise(self, round: int) -> str | None:
+        if self._noise is None:
+            return None
+        cohort = Cohort(round, self._cohort)
+        excess = self._noise.explain_excess(self.rule, self._state.rule, self.population, cohort, self._has_buffers)
+        return excess and f"the noise of {self._noise.name} does not cover its {len(cohort)} clients: {excess}"
+
+    def _report_no_training(self, cause: str) -> None:
+        if not self._has_trained:
+            self._warn(f"NO CLIENT HAS TRAINED up to round {self._exchange.round}: {cause}", level=ERROR)
 
     def _report_failures(self, updates: Mapping[int, ClientUpdate]) -> tuple[Failure, ...]:
         failures = {}
@@ -299,7 +345,13 @@ class ServerAppStrategy(RuleStrategy):
         return tuple(failures.values())
 
     def _check_settings(self, updates: Mapping[int, ClientUpdate]) -> None:
-        """Warn if the round contradicts what the user has said about the clients."""
+        """Warn if the round contradicts what the user has said about the clients, or if something is left unsaid."""
+        is_positional = all(name.isdecimal() for name in self._model.dtypes)
+        if is_positional and self._buffers is None and self._is_first_warning("buffers"):
+            self._warn(
+                "the arrays are named by position, so buffers such as batch norm's statistics count as parameters, "
+                "and a variance can become negative; pass buffers=[their positions], or buffers=[] if there are none"
+            )
         for client, update in updates.items() if self._checks_examples else ():
             reported, listed = update.metrics[NUM_EXAMPLES_KEY], self.population.num_examples[client]
             if reported != listed and self._is_first_warning(client):
@@ -323,8 +375,8 @@ class ServerAppStrategy(RuleStrategy):
         self._warned.add(subject)
         return is_first
 
-    def _warn(self, text: str, kind: str = "deployment", client: int | None = None) -> None:
-        log(WARNING, "%s", escape_control_characters(text))
+    def _warn(self, text: str, kind: str = "deployment", client: int | None = None, level: int = WARNING) -> None:
+        log(level, "%s", escape_control_characters(text))
         if self._reporter is not None:
             self._reporter.notice(text, kind, client)
 
@@ -339,7 +391,8 @@ class ServerAppStrategy(RuleStrategy):
         count = min(len(nodes), max(1, int(len(nodes) * fraction)))
         config["server-round"] = server_round
         content = RecordDict({"arrays": arrays, "config": config})
-        return [Message(content, node, MessageType.EVALUATE) for node in random.sample(nodes, count)]
+        ttl = compute_ttl(self._timeout or find_callers().timeout)
+        return [Message(content, node, MessageType.EVALUATE, ttl=ttl) for node in random.sample(nodes, count)]
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """Average the metrics of the valid replies."""

@@ -5,8 +5,8 @@
 
 The messages are those of Flower's FedAvg: clients receive `arrays` and `config`, and return `arrays` and `metrics` with
 `num-examples`. If the rule uses stored updates, the server keeps them: one model-sized vector per client seen so far.
-Batch norm buffers (`running_mean`, `running_var`, `num_batches_tracked`) are averaged over the participants and are not
-passed to the rule.
+Buffers are averaged over the participants and are not passed to the rule: integer arrays, batch norm's `running_mean`
+and `running_var`, and the arrays in `buffers`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from flwr.serverapp.strategy import FedAvg
 from fedsim.core import EnvironmentInfo, Population, Rule, ScenarioError
 from fedsim.engine.experiment import compute_objective_weights
 from fedsim.flower.deployment import Saving
-from fedsim.flower.replies import BATCH_NORM_BUFFERS as BATCH_NORM_BUFFERS
+from fedsim.flower.flat_model import BATCH_NORM_BUFFERS as BATCH_NORM_BUFFERS
 from fedsim.flower.replies import NUM_EXAMPLES_KEY as NUM_EXAMPLES_KEY
 from fedsim.flower.server_app_strategy import CONNECTION_WAIT_S as CONNECTION_WAIT_S
 from fedsim.flower.server_app_strategy import POLL_INTERVAL_S as POLL_INTERVAL_S
@@ -46,6 +46,7 @@ def strategy(
     metrics: Mapping[str, Any] | None = None,
     identities: Sequence[str | int] | None = None,
     min_available_nodes: int | None = None,
+    buffers: Sequence[str | int] | None = None,
     **options: Any,
 ) -> ServerAppStrategy:
     """Return a strategy for Flower's message API that runs one of fedsim's aggregation rules.
@@ -71,6 +72,7 @@ def strategy(
     metrics : a scenario's `metrics` section, such as {"service": "http://lab:8080"}. It requires `out`.
     identities : what each client reports through `identity_mod`, if that is not its number.
     min_available_nodes : each round waits until this many nodes are connected. By default, only the first one waits.
+    buffers : further arrays that are buffers, by position, by name or by the part of their name after the last dot.
     options : the rule's options. If `name` is a `Rule` object, they override its fields.
 
     Returns
@@ -80,6 +82,7 @@ def strategy(
     Raises
     ------
     ScenarioError : an option is unknown or invalid, or the rule needs more from the clients than ordinary training.
+        Under one of Flower's privacy wrappers, round 1 raises it if the wrapper's noise does not cover the rule.
 
     Examples
     --------
@@ -105,6 +108,7 @@ def strategy(
         "metrics": metrics,
         "identities": identities,
         "min_available_nodes": min_available_nodes,
+        "buffers": buffers,
     }
     own = {key: value for key, value in own.items() if value is not None}
     for key in list(own):
@@ -163,12 +167,15 @@ def _read_deployment_options(
     metrics: Mapping[str, Any] | None = None,
     identities: Sequence[str | int] | None = None,
     min_available_nodes: int = 0,
+    buffers: Sequence[str | int] | None = None,
 ) -> dict[str, Any]:
     names = None if identities is None else list(map(str, identities))
     if names is not None and not len(names) == len(set(names)) == num_clients:
         raise ScenarioError(f"identities: must list {num_clients} different values, one for each client; got {names}")
     if min_available_nodes not in range(num_clients + 1):
         raise ScenarioError(f"min_available_nodes: must be from 0 to {num_clients}, got {min_available_nodes!r}")
+    if isinstance(buffers, str | int):
+        raise ScenarioError(f"buffers: must be a list of names or positions, such as [{buffers!r}]")
     if metrics is not None:
         if not out:
             raise ScenarioError("metrics: only a saved deployment is recorded; add out=FOLDER")
@@ -176,7 +183,7 @@ def _read_deployment_options(
     if out and not scenario.strategy.resumable:
         raise ScenarioError(f"out: the state of {scenario.strategy.name} cannot be saved; remove `out`")
     saving = Saving(out, scenario) if out else None
-    return {"identities": names, "saving": saving, "min_available_nodes": min_available_nodes}
+    return {"identities": names, "saving": saving, "min_available_nodes": min_available_nodes, "buffers": buffers}
 
 
 def _build_minimal_scenario(

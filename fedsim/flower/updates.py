@@ -6,6 +6,7 @@ import ctypes
 from collections.abc import Mapping, Sequence
 
 import numpy as np
+import numpy.typing as npt
 
 from fedsim.clients.kernels.native.library import find_library_problem, load_library
 from fedsim.core import Layout, Reply, Task
@@ -20,8 +21,8 @@ BLOCK_COLUMNS = 1 << 15
 def sum_rows(rows: Sequence[Parameters], weights: Vector, size: int) -> Vector:
     """Return `weights @ rows`, added row by row in float64, for weights (sums, rows) and rows of length `size`."""
     assert weights.shape[1] == len(rows)
-    assert all(row.shape == (size,) and row.dtype == np.float32 and row.flags.c_contiguous for row in rows)
-    if find_library_problem() is None:
+    assert all(row.shape == (size,) and row.flags.c_contiguous for row in rows)
+    if all(row.dtype == np.float32 for row in rows) and find_library_problem() is None:
         sums = np.empty((len(weights), size))
         weights = np.ascontiguousarray(weights, np.float64)
         addresses = np.array([row.ctypes.data for row in rows], np.uintp)
@@ -43,15 +44,16 @@ def _get_stale_weight(request: LinearSum, scope: SumScope, index: int) -> float:
 class StoredUpdates:
     """Each client's last update. It does for a deployment what a node does in a simulation."""
 
-    def __init__(self, layout: Layout, *, measures_norms: bool) -> None:
+    def __init__(self, layout: Layout, dtype: npt.DTypeLike, *, measures_norms: bool) -> None:
         self.layout = layout
+        self.dtype = dtype
         self.measures_norms = measures_norms
         self._unused: list[Parameters] = []
         self.rows: dict[int, Parameters] = {}
 
     def allocate(self) -> Parameters:
         """Return room for a new update. Fresh pages would cost more than the arithmetic on them."""
-        return self._unused.pop() if self._unused else np.empty(self.layout.size, np.float32)
+        return self._unused.pop() if self._unused else np.empty(self.layout.size, self.dtype)
 
     def answer(self, task: Task, updates: Mapping[int, ClientUpdate]) -> Reply:
         """Return the requested sums over `updates`, which are in ascending order of clients, and store the updates."""

@@ -18,7 +18,7 @@ def update_model(
 ) -> ServerState:
     """Apply a rule's update to the global model, and return the state with the new parameters and optimizer state.
 
-    The arithmetic is in float64, and the result is rounded to float32 once. Buffers are not changed.
+    The arithmetic is in float64, and the result is rounded to the model's type once. Buffers are not changed.
 
     Parameters
     ----------
@@ -47,5 +47,5 @@ def update_model(
     # With a large model, each temporary vector costs more than its arithmetic.
     step = update if rate == 1 and np.asarray(update).dtype == np.float64 else rate * update
     with np.errstate(over="ignore"):  # An overflow becomes inf, which the loop reports as divergence.
-        params = np.add(params, step, out=np.empty(size, np.float32))
+        params = np.add(params, step, out=np.empty_like(params))
     return replace(state, params=np.concatenate([params, buffers]) if len(buffers) else params, optimizer=optimizer)

@@ -15,6 +15,10 @@ SIZES = [10, 90, 900]
 CENTERS = np.float32([[1, -2, 0.5], [3, 1, -1], [-2, 0.25, 4]])
 
 
+def build_record(**arrays):
+    return ArrayRecord({name: Array(np.asarray(values)) for name, values in arrays.items()})
+
+
 def add_unit_vector(x, client):
     return x + np.eye(3, dtype=np.float32)[client % 3]
 
@@ -26,13 +30,13 @@ def descend(x, client):
 class SuperLink:
     """`nodes` maps IDs to partitions. A `dead` node is still listed, and `faults` change a node's replies."""
 
-    def __init__(self, nodes, key=None, step=add_unit_vector):
+    def __init__(self, nodes, key=None, step=add_unit_vector, mods=()):
         TaskIdentity.task_id = TaskIdentity.run_id = TaskIdentity.node_id = 1
         self.nodes, self.step = dict(nodes), step
         self.dead, self.without_mod = set(), set()
         self.faults, self.replies, self.contexts, self.run_config = {}, {}, {}, {}
-        self.trained = []
-        self.app = ClientApp(mods=[fedsim.flower.identity_mod(key)] if key else [])
+        self.trained, self.received = [], []
+        self.app = ClientApp(mods=[fedsim.flower.identity_mod(key), *mods] if key else list(mods))
         self.app.train()(self.train)
         self.app.evaluate()(self.evaluate)
 
@@ -40,7 +44,9 @@ class SuperLink:
         client = context.node_config["partition-id"]
         self.trained.append((message.content["config"]["server-round"], client))
         reply = self.evaluate(message, context)
-        reply.content["arrays"] = ArrayRecord({"x": Array(self.step(message.content["arrays"]["x"].numpy(), client))})
+        self.received.append(message)
+        arrays = {name: self.step(array.numpy(), client) for name, array in message.content["arrays"].items()}
+        reply.content["arrays"] = build_record(**arrays)
         return reply
 
     def evaluate(self, message, context):

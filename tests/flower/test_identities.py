@@ -1,5 +1,6 @@
 """Which client a node is, with and without the mod."""
 
+import logging
 import subprocess
 import sys
 
@@ -72,7 +73,8 @@ def test_surplus_node_gets_no_place(key, logged):
 
 def test_node_without_the_key_is_absent(logged):
     assert not deploy(SuperLink(ORDERED, "hospital"), "fedavg", 1).any()
-    assert len(logged("hospital")) == 3
+    assert len(logged("hospital")) == 4
+    assert len(logged("hospital", logging.ERROR)) == 1
 
 
 def test_restart_without_the_mod_trains_again(logged):

@@ -55,6 +55,50 @@ def run_all(grid, context):
         list(pool.map(run, {RULES}))
 """
 """The rules share the processes and the faults. A round begins when the test allows it."""
+STALLING_CLIENT = """
+import pathlib, time
+import numpy as np
+from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from fedsim.flower import identity_mod
+
+app = ClientApp(mods=[identity_mod()])
+
+@app.train()
+def train(message, context):
+    folder, client = pathlib.Path(context.run_config["out"]), context.node_config["partition-id"]
+    round, x = message.content["config"]["server-round"], message.content["arrays"]["x"].numpy()
+    np.save(folder / f"received-{client}-{round}.npy", x)
+    while (client, round) == (1, 2) and not (folder / "finished-6").exists():
+        time.sleep(0.2)
+    metrics = MetricRecord({"num-examples": 1, "client": client})
+    return Message(RecordDict({"arrays": ArrayRecord({"x": Array(x + 0.001)}), "metrics": metrics}), reply_to=message)
+"""
+NOISY_SERVER = """
+import json, pathlib, time
+import numpy as np
+from flwr.app import Array, ArrayRecord
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping
+import fedsim.flower
+
+app = ServerApp()
+
+@app.main()
+def main(grid, context):
+    folder, arrays = pathlib.Path(context.run_config["out"]), ArrayRecord({"x": Array(np.zeros(10_000, "f"))})
+    inner = fedsim.flower.strategy("fedavg", num_clients=2, min_available_nodes=2, fraction_evaluate=0.0)
+    while len(grid.get_node_ids()) < 2:
+        time.sleep(0.5)
+    # A first round tells how long a round takes on this machine.
+    began = time.monotonic()
+    inner.start(grid, arrays, 1)
+    timeout = max(15, 2 * (time.monotonic() - began))
+    wrapper = DifferentialPrivacyServerSideFixedClipping(inner, 0.01, 1.0, 1)
+    result = wrapper.start(grid, arrays, 8, timeout, evaluate_fn=lambda n, _: (folder / f"finished-{n}").touch())
+    both = [round for round, metrics in result.train_metrics_clientapp.items() if metrics["client"] == 0.5]
+    (folder / "result.json").write_text(json.dumps({"both": both, "timeout": timeout}))
+"""
 
 
 @pytest.fixture
@@ -71,6 +115,34 @@ def assert_replay_gives_the_model(example, name):
         np.testing.assert_allclose(deployed["weight"], simulated, rtol=0, atol=1e-6)
 
 
+def build_patient_federation(script, home):
+    class PatientFederation(script.Federation):
+        def start(self, command, **options):
+            program = Path(sys.executable).with_name(command[0])
+            return super().start([sys.executable, "-c", WITH_LONG_HEARTBEAT, program, *command[1:]], **options)
+
+    return PatientFederation(home)
+
+
+def test_stalled_node_returns_and_clients_receive_a_wrappers_noise(example):
+    script, runs = SimpleNamespace(**runpy.run_path(str(example / "deploy.py"))), example / "runs"
+    (example / "app" / "regression" / "client_app.py").write_text(STALLING_CLIENT)
+    (example / "app" / "regression" / "server_app.py").write_text(NOISY_SERVER)
+    with build_patient_federation(script, runs / "flower") as federation:
+        federation.start_superlink()
+        federation.start_supernode(0)
+        federation.start_supernode(1)
+        federation.submit(example / "app", {"out": str(runs)}).wait()
+    result = json.loads((runs / "result.json").read_text())
+    trained = sorted(int(file.stem.rpartition("-")[2]) for file in runs.glob("received-1-*"))
+    noise = np.load(runs / "received-1-8.npy").std()
+    print(f"{result}; the stalled node trained in rounds {trained}; noise in round 8: {noise:.4f}")
+    # The stall lasts from round 2 to round 6. The last of these messages may still be alive when it ends.
+    assert result["both"] in ([1, 7, 8], [1, 8])
+    assert not {3, 4, 5} & set(trained)
+    assert noise == pytest.approx(0.01 * 7**0.5, rel=0.05)
+
+
 def test_late_node_killed_node_and_killed_server_replay_in_the_simulator(example, tmp_path):
     script, runs = SimpleNamespace(**runpy.run_path(str(example / "deploy.py"))), example / "runs"
     app = shutil.copytree(example / "app", tmp_path / "app")
@@ -79,17 +151,12 @@ def test_late_node_killed_node_and_killed_server_replay_in_the_simulator(example
     server.write_text(server.read_text().replace("@app.main()\n", "") + ALL_RULES_AT_ONCE)
     config = {"out": str(runs), "num-server-rounds": 4, "timeout": 900}
 
-    class PatientFederation(script.Federation):
-        def start(self, command, **options):
-            program = Path(sys.executable).with_name(command[0])
-            return super().start([sys.executable, "-c", WITH_LONG_HEARTBEAT, program, *command[1:]], **options)
-
     def finish(round):
         (runs / f"allow-{round}").touch()
         for out in (runs / rule for rule in RULES):
             script.wait_until(lambda out=out: (out / "schedule.npz").exists() and len(read_cohorts(out)) == round, run)
 
-    with PatientFederation(runs / "flower") as federation:
+    with build_patient_federation(script, runs / "flower") as federation:
         federation.start_superlink()
         run = federation.submit(app, config)
         federation.start_supernode(0)

@@ -1,0 +1,57 @@
+"""The training messages of one round of a deployment."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from flwr.app import Message, MessageType, RecordDict
+from flwr.serverapp import Grid
+
+from fedsim.flower.mod import build_group_id
+from fedsim.flower.replies import ClientUpdate
+
+
+def compute_ttl(timeout: float | None) -> float | None:
+    """Return how long a message lives, so that a node that returns from a stall finds none of a finished round."""
+    # Sending takes time too. A message that expired during the round would get an error reply.
+    return None if timeout is None or timeout <= 0 else min(1.1 * timeout, 1e9)
+
+
+@dataclass
+class Exchange:
+    """`sent`, `problems` and `updates` are by node ID. Every asked node has a problem or an update, or has skipped."""
+
+    round: int
+    grid: Grid
+    content: RecordDict
+    sampled: set[int]
+    ttl: float | None
+    used_groups: set[str]
+    """The group IDs with which the messages of all rounds are known to have left."""
+    sent: dict[int, Message] = field(default_factory=dict)
+    problems: dict[int, str] = field(default_factory=dict)
+    updates: dict[int, ClientUpdate] = field(default_factory=dict)
+    is_aggregated: bool = False
+
+    def ask(self, node: int, unsampled: Sequence[str]) -> Message:
+        """Return the message for a node, which need not train if its identity is in `unsampled`."""
+        self.problems[node] = "did not answer"
+        group = build_group_id(self.round, unsampled)
+        self.sent[node] = Message(self.content, node, MessageType.TRAIN, ttl=self.ttl, group_id=group)
+        return self.sent[node]
+
+    def is_awaited(self, reply: Message) -> bool:
+        """Return whether a reply belongs to this round. A loop may set group IDs, also on copies of messages."""
+        node, group = reply.metadata.src_node_id, reply.metadata.group_id
+        # The SuperLink answers for a dead node under its own ID.
+        if node not in self.problems:
+            return False
+        if group == self.sent[node].metadata.group_id:
+            self.used_groups.add(group)
+            return True
+        return not group or group not in self.used_groups
+
+    def close(self) -> None:
+        """Note the group IDs that late replies will have."""
+        self.used_groups.update(sent.metadata.group_id for sent in self.sent.values() if sent.metadata.message_id)
