@@ -136,7 +136,7 @@ def test_stalled_node_returns_and_clients_receive_a_wrappers_noise(example):
     result = json.loads((runs / "result.json").read_text())
     trained = sorted(int(file.stem.rpartition("-")[2]) for file in runs.glob("received-1-*"))
     noise = np.load(runs / "received-1-8.npy").std()
-    print(f"{result}; the stalled node trained in rounds {trained}; noise in round 8: {noise:.4f}")
+    print(f"{result}; the stalled node trained in rounds {trained}; noise in round 8: {noise:.4f}")  # noqa: T201
     # The stall lasts from round 2 to round 6. The last of these messages may still be alive when it ends.
     assert result["both"] in ([1, 7, 8], [1, 8])
     assert not {3, 4, 5} & set(trained)
