@@ -19,15 +19,15 @@ from typing import Any
 import numpy as np
 
 import fedsim
-from fedsim.clients.gossip.model_averaging import (
+from fedsim.core import EnvironmentInfo, Layout
+from fedsim.graphs.topology import Regular
+from fedsim.strategies.peers.mixing_matrix import build_mixing_matrix
+from fedsim.strategies.peers.model_averaging import (
     ModelAveragingInputs,
     ParameterTensorSlices,
     average_neighbor_models,
     compute_tensor_means_and_variances,
 )
-from fedsim.core import EnvironmentInfo, Layout
-from fedsim.graphs.topology import Regular
-from fedsim.strategies.peers.mixing_matrix import build_mixing_matrix
 
 VARIANTS: dict[str, dict[str, Any]] = {
     "plain": {"preset": "plain"},

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cached_property
 
-from fedsim.clients.gossip.model_averaging import Matrix, Models
 from fedsim.core.contracts import Ids
+from fedsim.strategies.peers.model_averaging import Matrix, Models
 
 
 @dataclass(frozen=True)

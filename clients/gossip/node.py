@@ -15,14 +15,6 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients.gossip.messages import ModelsSentToNeighbors
-from fedsim.clients.gossip.model_averaging import (
-    AveragingVarianceStatistics,
-    ModelAveragingInputs,
-    Models,
-    ParameterTensorSlices,
-    average_neighbor_models,
-    compute_tensor_means_and_variances,
-)
 from fedsim.clients.gossip.state import (
     MODEL,
     OPTIMIZER,
@@ -49,6 +41,14 @@ from fedsim.pipeline.runner import read_with_initial_value
 from fedsim.pipeline.sums import ROWS_PER_READ
 from fedsim.strategies.peers.gradient_tracking import CORRECTION, MEAN_GRADIENT
 from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix
+from fedsim.strategies.peers.model_averaging import (
+    AveragingVarianceStatistics,
+    ModelAveragingInputs,
+    Models,
+    ParameterTensorSlices,
+    average_neighbor_models,
+    compute_tensor_means_and_variances,
+)
 
 PublishedByNode = Mapping[int, ModelsSentToNeighbors]
 OWN_MODELS: Parameters = np.zeros(0, np.float32)

@@ -11,7 +11,6 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients.gossip.messages import ModelsSentToNeighbors
-from fedsim.clients.gossip.model_averaging import ParameterTensorSlices
 from fedsim.clients.hooks.round_counts import COMPLETED_ROUNDS
 from fedsim.clients.store import StoredArray
 from fedsim.clients.training import Trainer
@@ -19,6 +18,7 @@ from fedsim.clients.uplink_compression import UplinkSettings
 from fedsim.core.contracts import Vector
 from fedsim.core.state_serialization import save_arrays
 from fedsim.optimizers import create_optimizer
+from fedsim.strategies.peers.model_averaging import ParameterTensorSlices
 
 MODEL = "gossip.model"
 """x_i: the shared parameters and buffers."""

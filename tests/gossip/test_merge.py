@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedsim.clients.gossip.model_averaging import (
+from fedsim.core import Layout
+from fedsim.strategies.peers.model_averaging import (
     AveragingVarianceStatistics,
     ModelAveragingInputs,
     ParameterTensorSlices,
     average_neighbor_models,
     compute_tensor_means_and_variances,
 )
-from fedsim.core import Layout
 
 Array = npt.NDArray[np.float32]
 LAYOUT = Layout(("one", "two", "bias"), ((4, 5), (3, 4), (4,)))

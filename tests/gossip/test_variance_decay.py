@@ -8,16 +8,16 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from fedsim.clients.gossip.model_averaging import (
+from fedsim.core import EnvironmentInfo, Layout
+from fedsim.graphs import topology as kinds
+from fedsim.graphs.graph import Graph, Topology
+from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix, build_mixing_matrix
+from fedsim.strategies.peers.model_averaging import (
     ModelAveragingInputs,
     ParameterTensorSlices,
     average_neighbor_models,
     compute_tensor_means_and_variances,
 )
-from fedsim.core import EnvironmentInfo, Layout
-from fedsim.graphs import topology as kinds
-from fedsim.graphs.graph import Graph, Topology
-from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix, build_mixing_matrix
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,6 @@ import numpy.typing as npt
 from flwr.app import ArrayRecord, ConfigRecord, Message
 
 from fedsim.backends.grid import CollectedReplies
-from fedsim.clients.gossip.model_averaging import ParameterTensorSlices
 from fedsim.clients.gossip.node import OWN_MODELS
 from fedsim.clients.gossip.state import GossipSettings
 from fedsim.clients.personal.trainer import find_full_model_trainer
@@ -32,6 +31,7 @@ from fedsim.metrics.events import Notice
 from fedsim.server.gossip import GossipRoundResult, GossipStrategy, decode_replies
 from fedsim.strategies.gossip import GossipState
 from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix, compute_spectral_gap
+from fedsim.strategies.peers.model_averaging import ParameterTensorSlices
 
 
 @dataclass(frozen=True)

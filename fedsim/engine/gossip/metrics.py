@@ -10,7 +10,6 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients.evaluation import convert_to_reported_metric_names
-from fedsim.clients.gossip.model_averaging import ParameterTensorSlices
 from fedsim.core.aggregation_requests import sum_statistics_exactly
 from fedsim.engine.round.metrics import average_custom_metrics, compute_participation_metrics
 from fedsim.graphs.graph import Graph
@@ -19,6 +18,7 @@ from fedsim.metrics.measured.gossip import GRAPH_RECEIVERS, GRAPH_SENDERS, MAX_D
 from fedsim.participation.simulator import RoundAttendance
 from fedsim.server.base import sum_vectors_in_order
 from fedsim.server.gossip import GossipReply, GossipRoundResult
+from fedsim.strategies.peers.model_averaging import ParameterTensorSlices
 
 PER_TENSOR_METRICS = (
     ("variance_before", "clients", "variance_before"),
