@@ -21,11 +21,11 @@ import numpy as np
 import fedsim
 from fedsim.core import EnvironmentInfo, Layout
 from fedsim.graphs.topology import Regular
+from fedsim.strategies.gossip import merge
 from fedsim.strategies.peers.mixing_matrix import build_mixing_matrix
 from fedsim.strategies.peers.model_averaging import (
     ModelAveragingInputs,
     ParameterTensorSlices,
-    average_neighbor_models,
     compute_tensor_means_and_variances,
 )
 
@@ -125,7 +125,7 @@ def merging(count: int = 1000, repeats: int = 5) -> None:
             entries = slice(mixed.starts[k], mixed.starts[k + 1])
             who, share = mixed.senders[entries], mixed.weights[entries]
             made.append(ModelAveragingInputs(list(models[who]), found.means[who], found.variances[who], share, share))
-        average_neighbor_models(made, out, parts, correct=correct)
+        merge(made, out, parts, correct=correct)
         return process_time() - owned, owned - began
 
     print(f"\none merge of {count} models of {layout.size} parameters, 8 neighbors each, CPU seconds\n{RULE}")

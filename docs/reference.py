@@ -169,6 +169,7 @@ def build_pages() -> dict[str, str]:
             [
                 STRATEGIES,
                 *(_format_chapter(name, module) for name, module in rules.items()),
+                _format_chapter("adaptive_beta", import_module("fedsim.strategies.adaptive_beta")),
                 CORRECTIONS,
                 *(f"#{_format_chapter(f'correction: {name}', module)}" for name, module in correction_modules.items()),
                 PERSONAL,

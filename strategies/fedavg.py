@@ -9,7 +9,8 @@ Let S be the participants, delta_i their updates, a_i the client weights and p_i
     inverse_probability   v =  sum_S (a_i / p_i) delta_i             unbiased; a round's weights do not sum to 1
 
 The server keeps no state, except one estimate of 1/p_i per client with `probabilities: estimated`. In an empty round,
-the model does not change. With `server_noise`, however, `population` and `inverse_probability` still add the noise.
+the model does not change. With `server_noise`, however, `population` and `inverse_probability` still get the noise,
+which `fedsim.server.sum_noise` adds.
 
 Departures from the paper: the participation process selects the clients, so their number can vary, and the
 normalization is an explicit option.
@@ -62,6 +63,26 @@ class FedAvg(Rule[InverseProbabilities]):
     dp_delta: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The delta of client-level (epsilon, delta) differential privacy. If set, the run reports `dp_epsilon`."""
 
+    def start(self, params: Parameters, population: Population) -> InverseProbabilities:
+        source = self.probabilities if self.normalise == "inverse_probability" else "known"
+        return create_inverse_probabilities(source, population, get_cutoff(self))
+
+    def ask(self, state: InverseProbabilities, cohort: Cohort) -> dict[str, LinearSum]:
+        weights = state.population.weights[cohort.clients]
+        scaled = weights * state.get_factors(cohort) if self.normalise == "inverse_probability" else weights
+        return {"update": LinearSum(scaled)}
+
+    def step(
+        self, state: InverseProbabilities, cohort: Cohort, sums: Sums
+    ) -> tuple[InverseProbabilities, Vector | None]:
+        after = state.update_estimate(cohort)
+        # Return None rather than zeros, so that server momentum and weight decay do not move the model either.
+        if len(cohort) == 0:
+            return after, None
+        if self.normalise == "participants":
+            return after, sums["update"] / state.population.weights[cohort.clients].sum()
+        return after, sums["update"]
+
     @property
     def privacy_kinds(self) -> tuple[str, ...]:
         """Estimated probabilities give no bound on a client's weight, which central noise needs."""
@@ -77,27 +98,6 @@ class FedAvg(Rule[InverseProbabilities]):
 
     def needs_probabilities(self) -> bool:
         return self.normalise == "inverse_probability" and self.probabilities == "known"
-
-    def start(self, params: Parameters, population: Population) -> InverseProbabilities:
-        source = self.probabilities if self.normalise == "inverse_probability" else "known"
-        return create_inverse_probabilities(source, population, get_cutoff(self))
-
-    def ask(self, state: InverseProbabilities, cohort: Cohort) -> dict[str, LinearSum]:
-        weights = state.population.weights[cohort.clients]
-        scaled = weights * state.get_factors(cohort) if self.normalise == "inverse_probability" else weights
-        return {"update": LinearSum(scaled)}
-
-    def step(
-        self, state: InverseProbabilities, cohort: Cohort, sums: Sums
-    ) -> tuple[InverseProbabilities, Vector | None]:
-        after = state.update_estimate(cohort)
-        divided = self.normalise == "participants"
-        # Return None rather than zeros, so that server momentum and weight decay do not move the model either.
-        if len(cohort) == 0 and (divided or not self.server_noise):
-            return after, None
-        if divided:
-            return after, sums["update"] / state.population.weights[cohort.clients].sum()
-        return after, sums["update"]
 
     def build_diagnostics(self, state: InverseProbabilities, cohort: Cohort) -> Diagnostics:
         return state.build_diagnostics(cohort)

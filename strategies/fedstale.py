@@ -16,26 +16,7 @@ beta = 0 is exactly FedAvg with `normalise: inverse_probability`. beta = 1 is Fe
 `memory.of` is the same. FedStale's default is `memory.of: update`, which uses h_i as it was sent, like the authors'
 code. With `gradient`, h_i and H are rescaled by lr_t / lr_i, which only matters if the learning rate changes.
 
-`beta: auto` estimates the beta that minimizes the variance:
-
-    beta* = sum_i q_i <delta_i, h_i> / sum_i q_i ||h_i||^2,      q_i = a_i^2 (1 - p_i) / p_i
-
-In each round, the participants' terms times 1/p_i give unbiased estimates of both sums. The estimates enter moving
-averages with weight 0.2, and beta is the ratio of the averages, clipped to [0, `beta_max`]. Only earlier rounds count,
-so beta does not depend on the current participants. Beta starts at 1/2. It keeps its value while all stored updates are
-zero or all p_i are 1. The formula assumes independent participation (`bernoulli`, `full`, or groups of these) with
-known p_i. With any other process, or with estimated or different listed p_i, it is a heuristic, and the summary and the
-metric `beta_heuristic` say so. The metric `beta` reports the value. For a process that is not independent, list the
-p_i.
-
-`beta: per_client` gives each client its own beta_i, after MMFL-StaleVR (arXiv 2504.05138):
-
-    v = sum_S (a_i / p_i) (delta_i - beta_i h_i) + sum_i a_i beta_i h_i
-
-The variance is least at beta_i = <delta_i, h_i> / ||h_i||^2. fedsim uses the value from the client's last
-participation, clipped to [0, `beta_max`], which keeps the update unbiased. This estimate is not the paper's. Each
-beta_i starts at 1/2 and stays there while h_i = 0. There is no running mean, so each round reads all stored updates.
-The metric `beta` reports the mean of the beta_i, and the vector `client_beta` reports each.
+`beta: auto` and `beta: per_client` estimate beta while training; see `adaptive_beta`.
 
 The server keeps H in float64, plus counters for each client with `probabilities: estimated`. The workers store one h_i
 per client. In an empty round, `on_empty: apply` moves the model by beta H, as the formula says. `skip` changes neither
@@ -57,10 +38,8 @@ from annotated_types import Ge, Gt
 
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import (
-    ClientDots,
     Cohort,
     Diagnostics,
-    Dot,
     LinearSum,
     MemoryOf,
     Parameters,
@@ -70,6 +49,7 @@ from fedsim.core.contracts import (
     Sums,
     Vector,
 )
+from fedsim.strategies.adaptive_beta import INITIAL_BETA, AutoBetaState, ask_per_client, report_beta, step_per_client
 from fedsim.strategies.inverse_probability import (
     Cutoff,
     InverseProbabilities,
@@ -78,46 +58,10 @@ from fedsim.strategies.inverse_probability import (
     get_cutoff,
 )
 
-INITIAL_BETA = 0.5
-AVERAGING_RATE = 0.2
-"""The weight of the newest round in the moving averages of `beta: auto`."""
-
-
-@dataclass(frozen=True)
-class AutoBetaState:
-    """The running estimate of beta*.
-
-    Attributes
-    ----------
-    product, square : the moving averages of its numerator and its denominator.
-    beta : their ratio, clipped.
-    exact : whether clients take part independently with known p_i, as the formula assumes.
-    """
-
-    product: float
-    square: float
-    beta: float
-    exact: bool
-
-    def update_beta_estimate(self, product: float, square: float, largest: float) -> AutoBetaState:
-        """Add one round's estimates of both sums, and clip beta to [0, largest]."""
-        product = (1 - AVERAGING_RATE) * self.product + AVERAGING_RATE * product
-        square = (1 - AVERAGING_RATE) * self.square + AVERAGING_RATE * square
-        beta = min(max(product / square, 0.0), largest) if square > 0 else self.beta  # 0 until memories exist
-        return AutoBetaState(product, square, beta, self.exact)
-
 
 @dataclass(frozen=True)
 class FedStaleState:
-    """The server's state for FedStale and FedVARP.
-
-    Attributes
-    ----------
-    mean : H.
-    inverse : the weights 1/p_i.
-    auto : the estimate for `beta: auto`.
-    betas : the beta_i for `beta: per_client`.
-    """
+    """The state of FedStale and FedVARP: H, the 1/p_i, and the estimate for `beta: auto` or `beta: per_client`."""
 
     mean: Vector
     inverse: InverseProbabilities
@@ -160,6 +104,47 @@ class FedStale(Rule[FedStaleState]):
     on_empty: Literal["apply", "skip"] = "apply"
     """In a round without participants, move the model by beta H or skip the round."""
 
+    def start(self, params: Parameters, population: Population) -> FedStaleState:
+        inverse = create_inverse_probabilities(self.probabilities, population, get_cutoff(self))
+        beta = min(INITIAL_BETA, self._largest_beta)
+        if self.beta == "per_client":
+            return FedStaleState(np.zeros(0), inverse, betas=np.full(population.num_clients, beta))
+        auto = AutoBetaState(0.0, 0.0, beta, inverse.matches_independent_sampling(population))
+        return FedStaleState(np.zeros(len(params)), inverse, auto if self.beta == "auto" else None)
+
+    def ask(self, state: FedStaleState, cohort: Cohort) -> dict[str, SumRequest]:
+        if state.betas is not None:
+            return ask_per_client(state.betas, state.inverse, cohort)
+        a, inverse_p = state.inverse.population.weights[cohort.clients], state.inverse.get_factors(cohort)
+        requests: dict[str, SumRequest] = {
+            # sum_S (a_i / p_i) (delta_i - beta h_i)
+            "update": LinearSum(a * inverse_p, -self._get_beta(state) * (a * inverse_p)),
+            # sum_S a_i (delta_i - h_i), with delta_i rounded as it is stored
+            "innovation": LinearSum(a, -a, stored=True),
+        }
+        return requests if state.auto is None else requests | state.auto.ask(a, inverse_p)
+
+    def step(self, state: FedStaleState, cohort: Cohort, sums: Sums) -> tuple[FedStaleState, Vector | None]:
+        inverse = state.inverse.update_estimate(cohort)
+        if len(cohort) == 0 and self.on_empty == "skip":
+            return replace(state, inverse=inverse), None
+        if state.betas is not None:
+            betas, v = step_per_client(state.betas, cohort, sums, self._largest_beta)
+            return replace(state, inverse=inverse, betas=betas), v
+        v = sums["update"] + self._get_beta(state) * state.mean
+        mean = state.mean + sums["innovation"]
+        auto = state.auto
+        if auto is not None:
+            auto = auto.update_beta_estimate(float(sums["product"][0]), float(sums["square"][0]), self._largest_beta)
+        return FedStaleState(mean, inverse, auto), v
+
+    def _get_beta(self, state: FedStaleState) -> float:
+        return state.auto.beta if self.beta == "auto" and state.auto is not None else float(self.beta)
+
+    @property
+    def _largest_beta(self) -> float:
+        return 1.0 if self.beta_max is None else self.beta_max
+
     def find_problems(self) -> Iterator[tuple[str, str]]:
         if self.beta_max is not None and not isinstance(self.beta, str):
             yield "beta_max", f"only applies to `beta: auto` and `per_client`, but beta is {self.beta:g}; remove it"
@@ -177,76 +162,8 @@ class FedStale(Rule[FedStaleState]):
     def needs_probabilities(self) -> bool:
         return self.probabilities == "known"
 
-    def start(self, params: Parameters, population: Population) -> FedStaleState:
-        inverse = create_inverse_probabilities(self.probabilities, population, get_cutoff(self))
-        beta = self._clip_beta(INITIAL_BETA)
-        if self.beta == "per_client":
-            return FedStaleState(np.zeros(0), inverse, betas=np.full(population.num_clients, beta))
-        auto = None
-        if self.beta == "auto":
-            auto = AutoBetaState(0.0, 0.0, beta, inverse.matches_independent_sampling(population))
-        return FedStaleState(np.zeros(len(params)), inverse, auto)
-
-    def _clip_beta(self, beta: float) -> float:
-        return min(beta, 1.0 if self.beta_max is None else self.beta_max)
-
-    def _get_beta(self, state: FedStaleState) -> float:
-        return state.auto.beta if self.beta == "auto" and state.auto is not None else float(self.beta)
-
-    def ask(self, state: FedStaleState, cohort: Cohort) -> dict[str, SumRequest]:
-        """Request the sums for v, H and, if it is estimated, beta."""
-        weights = state.inverse.population.weights[cohort.clients]
-        factors = state.inverse.get_factors(cohort)
-        scaled = weights * factors  # a_i / p_i
-        if state.betas is not None:
-            stale = state.inverse.population.weights * state.betas  # a_i beta_i
-            ones = np.ones(len(cohort))
-            return {
-                "update": LinearSum(scaled, stale[cohort.clients] * (1 - factors)),
-                "absent": LinearSum(np.zeros(len(stale)), stale, over="all memories"),
-                "products": ClientDots(ones, "delta", "h"),
-                "squares": ClientDots(ones, "h", "h"),
-            }
-        requests: dict[str, SumRequest] = {
-            "update": LinearSum(scaled, -self._get_beta(state) * scaled),
-            # H must sum the memories as stored, after rounding
-            "innovation": LinearSum(weights, -weights, stored=True),
-        }
-        if self.beta == "auto":
-            dot_weights = scaled * weights * (factors - 1)  # q_i / p_i
-            requests |= {"product": Dot(dot_weights, "delta", "h"), "square": Dot(dot_weights, "h", "h")}
-        return requests
-
-    def step(self, state: FedStaleState, cohort: Cohort, sums: Sums) -> tuple[FedStaleState, Vector | None]:
-        """Compute v, then update H and the estimates."""
-        after = state.inverse.update_estimate(cohort)
-        if len(cohort) == 0 and self.on_empty == "skip":
-            return replace(state, inverse=after), None
-        if state.betas is not None:
-            betas = state.betas.copy()
-            seen = sums["squares"][:, 0] > 0
-            best = sums["products"][seen, 0] / sums["squares"][seen, 0]
-            betas[cohort.clients[seen]] = np.clip(best, 0.0, self._clip_beta(np.inf))
-            return replace(state, inverse=after, betas=betas), sums["update"] + sums["absent"]
-        # Beta and H are from before the round, as in `ask`.
-        update = sums["update"] + self._get_beta(state) * state.mean
-        auto = state.auto
-        if auto is not None:
-            auto = auto.update_beta_estimate(
-                float(sums["product"][0]), float(sums["square"][0]), self._clip_beta(np.inf)
-            )
-        return FedStaleState(state.mean + sums["innovation"], after, auto), update
-
     def get_stored_update_mean(self, state: FedStaleState) -> Vector | None:
-        """Return H, which `beta: per_client` does not keep."""
         return state.mean if state.betas is None else None
 
     def build_diagnostics(self, state: FedStaleState, cohort: Cohort) -> Diagnostics:
-        base = state.inverse.build_diagnostics(cohort)
-        if state.betas is not None:
-            values = {**base.values, "beta": float(state.betas.mean())}
-            return Diagnostics(values, {**base.vectors, "client_beta": state.betas})
-        if state.auto is None:
-            return base
-        values = {"beta": state.auto.beta, "beta_heuristic": float(not state.auto.exact)}
-        return replace(base, values={**base.values, **values}, heuristics=() if state.auto.exact else ("beta",))
+        return report_beta(state.inverse.build_diagnostics(cohort), state.auto, state.betas)

@@ -33,12 +33,12 @@ import numpy as np
 from fedsim.core.config.key_aliases import accept_keyword_aliases
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, SumRequest, Sums, Vector
-from fedsim.strategies.fedstale import FedStale, FedStaleState
+from fedsim.strategies.fedstale import FedStaleState
 from fedsim.strategies.inverse_probability import (
     Cutoff,
-    InverseProbabilities,
     Probabilities,
     check_uniform_weights,
+    create_inverse_probabilities,
     get_cutoff,
 )
 
@@ -71,46 +71,41 @@ class FedVARP(Rule[FedStaleState]):
     on_empty: Literal["apply", "skip"] = "apply"
     """In a round without participants, move the model by the mean of the stored updates, or skip the round."""
 
+    def start(self, params: Parameters, population: Population) -> FedStaleState:
+        source = self.probabilities if self.normalise == "inverse_probability" else "known"
+        return FedStaleState(np.zeros(len(params)), create_inverse_probabilities(source, population, get_cutoff(self)))
+
+    def ask(self, state: FedStaleState, cohort: Cohort) -> Mapping[str, SumRequest]:
+        """Request sum_S (delta_i - h_i): exact for v, and with delta_i rounded as it is stored for H."""
+        for_v = for_mean = np.ones(len(cohort))
+        if self.normalise == "inverse_probability":
+            for_mean = state.inverse.population.weights[cohort.clients]  # a_i
+            for_v = for_mean * state.inverse.get_factors(cohort)  # a_i / p_i
+        return {"update": LinearSum(for_v, -for_v), "innovation": LinearSum(for_mean, -for_mean, stored=True)}
+
+    def step(self, state: FedStaleState, cohort: Cohort, sums: Sums) -> tuple[FedStaleState, Vector | None]:
+        inverse = state.inverse.update_estimate(cohort)
+        if len(cohort) == 0:
+            return replace(state, inverse=inverse), state.mean if self.on_empty == "apply" else None
+        correction, innovation = sums["update"], sums["innovation"]
+        if self.normalise == "participants":
+            correction = correction / len(cohort)
+            innovation = innovation / inverse.population.num_clients
+        return FedStaleState(state.mean + innovation, inverse), state.mean + correction
+
     def find_problems(self) -> Iterator[tuple[str, str]]:
         if self.normalise == "participants":
             yield from check_uniform_weights(self.weights, "fedvarp with normalise: participants")
 
     @property
-    def _equivalent_fedstale(self) -> FedStale | None:
-        if self.normalise == "participants":
-            return None
-        return FedStale(beta=1.0, probabilities=self.probabilities, cutoff=get_cutoff(self), on_empty=self.on_empty)
-
-    @property
     def sampled_sums(self) -> tuple[str, ...]:
-        return () if self._equivalent_fedstale is None else self._equivalent_fedstale.sampled_sums
+        return ("update",) if self.normalise == "inverse_probability" else ()
 
     def is_unbiased(self) -> bool:
-        return self._equivalent_fedstale is not None and self._equivalent_fedstale.is_unbiased()
+        return self.needs_probabilities() and self.on_empty == "apply"
 
     def needs_probabilities(self) -> bool:
-        return self._equivalent_fedstale is not None and self._equivalent_fedstale.needs_probabilities()
-
-    def start(self, params: Parameters, population: Population) -> FedStaleState:
-        if self._equivalent_fedstale is not None:
-            return self._equivalent_fedstale.start(params, population)
-        return FedStaleState(np.zeros(len(params)), InverseProbabilities(population))
-
-    def ask(self, state: FedStaleState, cohort: Cohort) -> Mapping[str, SumRequest]:
-        """Request sum_S (delta_i - h_i): exact for v, and with delta_i rounded as it is stored for H."""
-        if self._equivalent_fedstale is not None:
-            return self._equivalent_fedstale.ask(state, cohort)
-        ones = np.ones(len(cohort))
-        return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}
-
-    def step(self, state: FedStaleState, cohort: Cohort, sums: Sums) -> tuple[FedStaleState, Vector | None]:
-        if self._equivalent_fedstale is not None:
-            return self._equivalent_fedstale.step(state, cohort, sums)
-        if len(cohort) == 0:
-            return state, state.mean if self.on_empty == "apply" else None
-        # Divide by N, not |S|, because H is the mean of all memories.
-        mean = state.mean + sums["innovation"] / state.inverse.population.num_clients
-        return replace(state, mean=mean), sums["update"] / len(cohort) + state.mean
+        return self.normalise == "inverse_probability" and self.probabilities == "known"
 
     def get_stored_update_mean(self, state: FedStaleState) -> Vector:
         return state.mean

@@ -21,7 +21,8 @@ trained model y_i:
 
     h_i += Q(y_i - h_i), then xbar = y_i + sum_j m_ij (h_j - h_i)
 
-`peers/mixing_matrix.py` defines m_ij, and `peers/gradient_tracking.py` the option `tracking`.
+`peers/mixing_matrix.py` defines m_ij, `peers/exchange.py` which messages arrive, and `peers/gradient_tracking.py` the
+option `tracking`.
 
 The coordinating process keeps the messages in flight and the clients' clocks. The clients hold their models, their
 momentum and the models that they have received.
@@ -31,25 +32,33 @@ Departures from the paper: the mixing weights, the variance target and the corre
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
-import numpy.typing as npt
 from annotated_types import Ge, Gt, Le
 
-from fedsim.core import ClientHooks, EnvironmentInfo, PeerRule, ScenarioError, rng
+from fedsim.core import ClientHooks, EnvironmentInfo, PeerRule, ScenarioError
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.state_serialization import SAVED_AS
 from fedsim.graphs.graph import Graph
 from fedsim.graphs.topology import AnyTopology, EdgeList, OnePeerExponential, Ring
-from fedsim.strategies.peers import mixing_matrix
+from fedsim.strategies.peers import exchange, mixing_matrix
 from fedsim.strategies.peers.asynchronous_gossip import AsynchronousGossip, ClientTrainingSchedule, PendingMessages
+from fedsim.strategies.peers.exchange import GossipExchangeResult
 from fedsim.strategies.peers.gradient_tracking import TrackGradients
-from fedsim.strategies.peers.mixing_matrix import MixingMethod, SparseMixingMatrix, VarianceTarget
+from fedsim.strategies.peers.mixing_matrix import MixingMethod, VarianceTarget
+from fedsim.strategies.peers.model_averaging import (
+    AveragingVarianceStatistics,
+    ModelAveragingInputs,
+    Models,
+    ParameterTensorSlices,
+    compute_variances,
+    find_rescaled,
+)
 
 PRESETS: Mapping[str, Mapping[str, Any]] = {
     "plain": {"correction": "none"},
@@ -58,38 +67,61 @@ PRESETS: Mapping[str, Mapping[str, Any]] = {
 }
 
 
+def merge(
+    rows: Sequence[ModelAveragingInputs], out: Models, tensors: ParameterTensorSlices, *, correct: bool
+) -> AveragingVarianceStatistics:
+    """Write each client's merged model into its row of `out`. The arithmetic is in float64.
+
+    Two uncorrelated models with the variance 1 have an average with the variance 1/2, which the correction restores:
+
+    >>> models, m = np.float32([[1, -1, 1, -1], [1, 1, -1, -1]]), np.array([0.5, 0.5])
+    >>> row = ModelAveragingInputs(models, np.zeros((2, 1)), np.ones((2, 1)), weights=m, variance_weights=m)
+    >>> out, tensors = np.empty((1, 4), np.float32), ParameterTensorSlices(("w",), (slice(0, 4),), 4)
+    >>> for correct in (False, True):
+    ...     _ = merge([row], out, tensors, correct=correct)
+    ...     print(out[0].round(2), out.var().round(2))
+    [ 1.  0.  0. -1.] 0.5
+    [ 1.41  0.    0.   -1.41] 1.0
+    """
+    found = AveragingVarianceStatistics.allocate(len(rows), len(tensors.slices))
+    for block in tensors.split_for_cache(len(rows)):
+        xbar = np.empty((len(rows[block]), tensors.size))
+        for average, row in zip(xbar, rows[block], strict=True):
+            _average(row, average)
+        means = np.array([row.find_means(average, tensors) for average, row in zip(xbar, rows[block], strict=True)])
+        targets = np.array([np.einsum("i,il->l", row.variance_weights, row.variances) for row in rows[block]])
+        copied = np.array([row.is_one_model and row.own_and_copy is None for row in rows[block]])
+        for k, part in enumerate(tensors.slices):
+            mean, s2 = means[:, k], targets[:, k]
+            centered = xbar[:, part] - mean[:, None]
+            variance = compute_variances(centered, mean)
+            rescaled, found.vanished[block, k] = find_rescaled(mean, variance, s2, copied)
+            factor = np.sqrt(np.divide(s2, variance, out=np.ones(len(s2)), where=rescaled))
+            if correct and rescaled.any():
+                xbar[rescaled, part] = (centered * factor[:, None] + mean[:, None])[rescaled]
+            found.factors[block, k] = factor
+            found.variance_before[block, k] = variance
+            found.variance_after[block, k] = np.where(rescaled & correct, s2, variance)
+        out[block] = xbar
+    return found
+
+
+def _average(row: ModelAveragingInputs, xbar: Vector) -> None:
+    if row.is_one_model:
+        # The other models have weight 0, and 0 * inf would be NaN.
+        xbar[:] = row.models[row.weights.argmax()]
+    else:
+        np.einsum("i,ij->j", row.weights, np.array(row.models, np.float64), out=xbar)  # sum_j m_ij x_j
+    if row.own_and_copy is not None:
+        xbar += np.subtract(*row.own_and_copy, dtype=np.float64)  # y_i - h_i
+
+
 @dataclass(frozen=True)
 class GossipState:
     """The messages that wait to be merged, and when each client trains next."""
 
     pending: PendingMessages = field(metadata={SAVED_AS: "mail"})
     clocks: ClientTrainingSchedule
-
-
-@dataclass(frozen=True)
-class GossipExchangeResult:
-    """What each client merges in a round, and the counts of messages.
-
-    Attributes
-    ----------
-    rows : the models that each client merges, with their weights.
-    delayed : this round's messages that are merged in a later round. The receivers must store their models.
-    attempted, dropped, delivered, in_flight : message counts. They satisfy attempted + the previous round's in_flight =
-        dropped + delivered + in_flight.
-    live : the edges over which a message is sent, even if it is then lost.
-    arrived : one edge for each message that arrives in this round.
-    awaited : those of them that were also sent in this round.
-    """
-
-    rows: SparseMixingMatrix
-    delayed: PendingMessages
-    attempted: int
-    dropped: int
-    delivered: int
-    in_flight: int
-    live: Graph
-    arrived: Graph
-    awaited: Graph
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -230,13 +262,10 @@ class Gossip(TracksExplicitKeys, PeerRule):
             sending &= np.isin(graph.receivers, trained)  # in synchronous rounds, only clients that trained merge
         # Degrees count only the actual senders, which keeps Metropolis-Hastings doubly stochastic.
         graph = graph.select_edges(sending)
-        attempted = len(graph.senders)
-        graph = graph.select_edges(~self._find_dropped_edges(graph, world.seed, round))
-        fresh = self._create_delivered_messages(graph, world.seed, round, client_weights)
-        pending = state.pending.concatenate(fresh)
-        arrived = pending.arrival <= round
-        merging = arrived & self._find_messages_ready_to_average(pending, arrived, world.num_clients, present)
-        merged = pending.select(np.flatnonzero(merging))
+        live = exchange.drop_edges(graph, self.edge_drop_fraction, world.seed, round)
+        posted = exchange.post_messages(live, self.asynchronous, world.seed, round, client_weights)
+        pending = state.pending.concatenate(posted)
+        merged, rest = exchange.split_ready_messages(pending, self.asynchronous, round, present, world.num_clients)
         rows = mixing_matrix.build_mixing_matrix(
             merged.receivers,
             merged.senders,
@@ -249,58 +278,5 @@ class Gossip(TracksExplicitKeys, PeerRule):
             client_weights=client_weights,
             consensus_lr=self.consensus_lr,
         )
-        after = pending.select(np.flatnonzero(~merging))
-        before = np.count_nonzero(state.pending.arrival >= round)  # in flight at the start of the round
-        arriving = pending.arrival == round
-        edges = Graph(world.num_clients, pending.receivers, pending.senders)
-        exchange = GossipExchangeResult(
-            rows=rows,
-            delayed=after.select(np.flatnonzero(after.sent == round)),
-            attempted=attempted,
-            dropped=attempted - len(fresh),
-            delivered=int(np.count_nonzero(arriving)),
-            in_flight=int(np.count_nonzero(pending.arrival > round)),
-            live=graph,
-            arrived=edges.select_edges(arriving),
-            awaited=edges.select_edges(arriving & (pending.sent == round)),
-        )
-        balance = exchange.dropped + exchange.delivered + exchange.in_flight
-        assert attempted + before == balance, (
-            "the counts of sent, dropped, delivered and pending messages do not add up"
-        )
-        return replace(state, pending=after), exchange
-
-    def _find_dropped_edges(self, graph: Graph, seed: int, round: int) -> npt.NDArray[np.bool_]:
-        if self.edge_drop_fraction == 0:
-            return np.zeros(len(graph.senders), bool)
-        # Both arcs of an edge get the same random number.
-        one, other = np.minimum(graph.senders, graph.receivers), np.maximum(graph.senders, graph.receivers)
-        return rng.draw_uniforms(rng.derive_rng_key(seed, "gossip.edges", round), one, other) < self.edge_drop_fraction
-
-    def _create_delivered_messages(
-        self, graph: Graph, seed: int, round: int, client_weights: Vector | None
-    ) -> PendingMessages:
-        """Draw each edge's delay, and leave out the lost messages."""
-        senders, receivers = graph.senders, graph.receivers
-        arrival = np.full(len(senders), round, np.int64)
-        lost = np.zeros(len(senders), bool)
-        if self.asynchronous is not None:
-            arrival = arrival + self.asynchronous.delay.draw(seed, round, senders, receivers)
-            lost = (
-                rng.draw_uniforms(rng.derive_rng_key(seed, "gossip.loss", round), senders, receivers)
-                < self.asynchronous.loss
-            )
-        # Each message carries its sender's out-degree, because the graph can change before the message is merged.
-        degrees = np.bincount(senders, None if client_weights is None else client_weights[receivers], graph.num_clients)
-        posted = PendingMessages(senders, receivers, np.full(len(senders), round, np.int64), arrival, degrees[senders])
-        return posted.select(np.flatnonzero(~lost))
-
-    def _find_messages_ready_to_average(
-        self, pending: PendingMessages, arrived: npt.NDArray[np.bool_], num_clients: int, present: Ids
-    ) -> npt.NDArray[np.bool_]:
-        """Mark the messages whose receiver is present and has a full buffer."""
-        can_merge = np.zeros(num_clients, bool)
-        can_merge[present] = True
-        if self.asynchronous is not None:
-            can_merge &= np.bincount(pending.receivers[arrived], minlength=num_clients) >= self.asynchronous.buffer
-        return can_merge[pending.receivers]
+        result = exchange.describe_exchange(rows, len(graph.senders), live, pending, rest, round)
+        return replace(state, pending=rest), result

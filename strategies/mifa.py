@@ -61,31 +61,20 @@ class MIFA(Rule[MifaState]):
     """In a round without participants, move the model by the mean of the stored updates, or skip the round."""
 
     def start(self, params: Parameters, population: Population) -> MifaState:
-        """Return MIFA's initial state, in which the mean of the stored updates is zero."""
         return MifaState(np.zeros(len(params)), np.zeros(population.num_clients, bool), population)
 
-    def _should_update_model(self, seen: npt.NDArray[np.bool_], cohort: Cohort) -> bool:
-        if len(cohort) == 0 and self.on_empty == "skip":
-            return False
-        return self.init == "zero" or bool(seen.all())
-
-    def _mark_participants_seen(self, state: MifaState, cohort: Cohort) -> npt.NDArray[np.bool_]:
-        seen = state.seen.copy()
-        seen[cohort.clients] = True
-        return seen
-
     def ask(self, state: MifaState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the change in the mean of the stored updates: the weighted sum of (new update - stored update)."""
-        weights = state.population.weights[cohort.clients]
-        # H must sum the memories as they are stored, after rounding.
-        return {"innovation": LinearSum(weights, -weights, stored=True)}
+        a = state.population.weights[cohort.clients]
+        # sum_S a_i (delta_i - h_i), with delta_i rounded as it is stored
+        return {"innovation": LinearSum(a, -a, stored=True)}
 
     def step(self, state: MifaState, cohort: Cohort, sums: Sums) -> tuple[MifaState, Vector | None]:
-        """Update the mean of all clients' stored updates, and return the new mean as the model update."""
         mean = state.mean + sums["innovation"]
-        seen = self._mark_participants_seen(state, cohort)
-        return MifaState(mean, seen, state.population), mean if self._should_update_model(seen, cohort) else None
+        seen = state.seen.copy()
+        seen[cohort.clients] = True
+        skips = len(cohort) == 0 and self.on_empty == "skip"
+        waits = self.init == "wait" and not seen.all()
+        return MifaState(mean, seen, state.population), None if skips or waits else mean
 
     def get_stored_update_mean(self, state: MifaState) -> Vector:
-        """Return the weighted mean of all clients' stored updates."""
         return state.mean

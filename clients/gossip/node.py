@@ -39,6 +39,7 @@ from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.pipeline.runner import read_with_initial_value
 from fedsim.pipeline.sums import ROWS_PER_READ
+from fedsim.strategies import gossip
 from fedsim.strategies.peers.gradient_tracking import CORRECTION, MEAN_GRADIENT
 from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix
 from fedsim.strategies.peers.model_averaging import (
@@ -46,7 +47,6 @@ from fedsim.strategies.peers.model_averaging import (
     ModelAveragingInputs,
     Models,
     ParameterTensorSlices,
-    average_neighbor_models,
     compute_tensor_means_and_variances,
 )
 
@@ -205,7 +205,7 @@ class GossipNode(Node):
             _collect_models(messages[part], mine, rows.weights[part], rows.targets[part])
             for part, mine in zip(entries, own, strict=True)
         ]
-        merged = average_neighbor_models(inputs, out, self.tensors, correct=self.settings.restores_variance)
+        merged = gossip.merge(inputs, out, self.tensors, correct=self.settings.restores_variance)
         if layout.buffers.local:
             for model, (source, row) in zip(out, own, strict=True):
                 model[layout.size :] = source.models[row, layout.size :]

@@ -587,9 +587,10 @@ class BiasVarianceProbe:
     ) -> Vector:
         """Draw privacy noise for one sampled cohort, and return the model update that this noise alone would cause."""
         reseeded = replace(noise, seed=rng.derive_rng_key(noise.seed, "probe noise", draw))
-        _, step = self.rule.step(
-            state, cohort, reseeded.add_noise({"update": np.zeros(self.num_parameters)}, cohort.round)
-        )
+        sums = reseeded.add_noise({"update": np.zeros(self.num_parameters)}, cohort.round)
+        # Only a mean over the participants depends on the cohort, and has no noise in an empty round.
+        divides = getattr(self.rule, "normalise", "participants") == "participants"
+        step = self.rule.step(state, cohort, sums)[1] if divides else sums["update"]
         if step is None:
             return np.zeros(sketch.width)
         projected: Vector = sketch.apply(self._zero_frozen_lora_factor(step, cohort.round).astype(np.float32)[None])[0]

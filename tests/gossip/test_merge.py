@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedsim.core import Layout
+from fedsim.strategies.gossip import merge
 from fedsim.strategies.peers.model_averaging import (
     AveragingVarianceStatistics,
     ModelAveragingInputs,
     ParameterTensorSlices,
-    average_neighbor_models,
     compute_tensor_means_and_variances,
 )
 
@@ -44,7 +44,7 @@ def merged(
         list(given), found.means, found.variances, shares, shares if targets is None else np.asarray(targets)
     )
     out = np.empty((1, given.shape[1]), np.float32)
-    return out[0], average_neighbor_models([row], out, parts, correct=correct)
+    return out[0], merge([row], out, parts, correct=correct)
 
 
 def test_equal_weights_match_hand_calculation() -> None:
@@ -205,10 +205,10 @@ def test_batched_merge_equals_single_merge(size: int) -> None:
         share = np.array([0.5, 0.2, 0.3])
         rows.append(ModelAveragingInputs(list(models[who]), found.means[who], found.variances[who], share, share))
     together = np.empty_like(models)
-    average_neighbor_models(rows, together, tensors, correct=True)
+    merge(rows, together, tensors, correct=True)
     for k in range(12):
         alone = np.empty((1, 2 * size), np.float32)
-        average_neighbor_models(rows[k : k + 1], alone, tensors, correct=True)
+        merge(rows[k : k + 1], alone, tensors, correct=True)
         assert alone[0].tobytes() == together[k].tobytes()
         single = compute_tensor_means_and_variances(models[k : k + 1], tensors)
         assert single.variances.tobytes() == found.variances[k : k + 1].tobytes()

@@ -11,11 +11,11 @@ import pytest
 from fedsim.core import EnvironmentInfo, Layout
 from fedsim.graphs import topology as kinds
 from fedsim.graphs.graph import Graph, Topology
+from fedsim.strategies.gossip import merge
 from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix, build_mixing_matrix
 from fedsim.strategies.peers.model_averaging import (
     ModelAveragingInputs,
     ParameterTensorSlices,
-    average_neighbor_models,
     compute_tensor_means_and_variances,
 )
 
@@ -56,7 +56,7 @@ def merged(models: Models, mixed: SparseMixingMatrix, *, correct: bool) -> Model
         share, aim = mixed.weights[entries], mixed.targets[entries]
         made.append(ModelAveragingInputs(list(models[who]), found.means[who], found.variances[who], share, aim))
     out = np.empty_like(models)
-    average_neighbor_models(made, out, TENSORS, correct=correct)
+    merge(made, out, TENSORS, correct=correct)
     return out
 
 
