@@ -109,6 +109,7 @@ nav:
           - reference/configuration/checkpoint.md
           - reference/configuration/stop.md
           - reference/configuration/engine.md
+          - reference/configuration/tune.md
           - reference/configuration/card.md
           - reference/configuration/figure.md
       - reference/algorithms.md

@@ -21,8 +21,8 @@ from fedsim.analysis.cards.files import JSON_FILE
 from fedsim.analysis.cards.records import RECORDS_FILE, read_records
 from fedsim.analysis.paper_table import escape_markdown
 from fedsim.scenario.card import Card
-from fedsim.study.cards.added_methods import fit_grid_to_budget
 from fedsim.study.reproduce import list_builtin_cards, read_card_section
+from fedsim.study.search.tuning_options import fit_grid_to_budget
 
 FOLDER = Path(__file__).parent
 SAVED_RESULTS = FOLDER / "cards"

@@ -6,8 +6,9 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import fields
 from types import FrameType
-from typing import TYPE_CHECKING, Any, SupportsIndex, overload
+from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, overload
 
 from fedsim.core import ScenarioError
 from fedsim.scenario import Scenario, find_warnings, from_dict, load, override
@@ -166,8 +167,8 @@ def compare(
     baseline: str | None = None,
     target: str | None = None,
     last: int = 1,
-    tune: Mapping[str, Any] | None = None,
-    tune_seeds: int = 2,
+    tune: Mapping[str, Any] | Literal[False] | None = None,
+    tune_seeds: int | None = None,
     tune_metric: str | None = None,
     out: str | os.PathLike[str] | None = None,
     overwrite: bool = False,
@@ -199,8 +200,8 @@ def compare(
     baseline: str | None = None,
     target: str | None = None,
     last: int = 1,
-    tune: Mapping[str, Any] | None = None,
-    tune_seeds: int = 2,
+    tune: Mapping[str, Any] | Literal[False] | None = None,
+    tune_seeds: int | None = None,
     tune_metric: str | None = None,
     out: str | os.PathLike[str] | None = None,
     overwrite: bool = False,
@@ -222,9 +223,9 @@ def compare(
     baseline : the strategy that the others are compared with. The default is the first.
     target : a goal such as "test_accuracy=0.9". The comparison reports the rounds needed to reach it.
     last : final values are averaged over this many evaluations.
-    tune : candidate values by dotted key, such as {"client.lr": [0.01, 0.1]}. Before the comparison, the best value for
-        each strategy is chosen on a validation split of the training data.
-    tune_seeds : the number of seeds per candidate value. The comparison uses different seeds.
+    tune : how to choose each strategy's settings on a validation split of the training data: a section `tune`, such
+        as {"budget": 24}, or only its grid, such as {"client.lr": [0.01, 0.1]}. False turns the scenario's off.
+    tune_seeds : the number of seeds per trial. The default is `tune.seeds`, or 2 without that section.
     tune_metric : the metric to tune for. The default is accuracy if there is one, or the loss.
     out : the folder for all results. The default is `runs/compare-NAME-HASH`.
     overwrite : whether to repeat the finished runs in `out`.
@@ -253,24 +254,29 @@ def compare(
         result.table["test_accuracy_difference"]
     """
     _reject_call_during_import()
+    from fedsim.scenario.tuning import Tuning
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target_metric_value
     from fedsim.study.personalization_variants import add_personalization_variants
-    from fedsim.study.search.tuning import HyperparameterTuningOptions
+    from fedsim.study.search.tuning_options import read_tuning_request
     from fedsim.study.strategy_lists import load_scenario_with_strategies
 
     variants = strategies
     changes: Sequence[str | tuple[str, Any]] = to_dotted_overrides(overrides)
     if personalization is not None:
         variants, changes = add_personalization_variants(source, variants, personalization, changes)
+    if tune is False or (isinstance(tune, Mapping) and tune.keys() & {field.name for field in fields(Tuning)}):
+        changes = [("tune", tune or None), *changes]
+        tune = None
+    scenario = load_scenario_with_strategies(source, variants, changes)
     return run_all(
-        load_scenario_with_strategies(source, variants, changes),
+        scenario,
         seeds=seeds,
         out=None if out is None else os.fspath(out),
         baseline=baseline,
         target=None if target is None else parse_target_metric_value(target),
         last=last,
-        tune=HyperparameterTuningOptions.from_options(tune, tune_seeds, tune_metric),
+        tune=read_tuning_request(scenario, tune, tune_seeds, tune_metric),
         overwrite=overwrite,
         parallel=parallel,
         lanes=lanes,

@@ -25,6 +25,7 @@ IGNORED_SECTIONS = frozenset(
         "folder",
         "compare",
         "across",
+        "tune",
         "sweep",
         "card",
         "figure",

@@ -1,12 +1,13 @@
 """The result of hyperparameter tuning in a comparison: all settings tried for each method, and the best one.
 
-A setting is scored by its mean over the tuning seeds, on a validation split of the training data. A setting with an
-unfinished run ranks last. Ties go to the setting that was listed first.
+A setting is scored by its mean over its seeds, on a validation split of the training data. A search repeats only its
+best settings, so one with more seeds ranks higher. A setting with an unfinished run ranks last. Ties go to the setting
+that was tried first.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from math import isfinite
@@ -26,6 +27,13 @@ if TYPE_CHECKING:
     import pandas as pd
 
 TUNING_FILE = "tuning.csv"
+BRACKETED, BUDGET_SPENT, ALL_DIVERGED = "bracketed", "budget spent", "all diverged"
+
+
+def rank_scores(scores: Sequence[float]) -> tuple[int, float]:
+    """Return a key that is greatest for the best setting, given scores of which higher ones are better."""
+    mean = sum(scores) / len(scores)
+    return (len(scores), mean) if isfinite(mean) else (0, 0.0)
 
 
 @dataclass(frozen=True)
@@ -35,27 +43,35 @@ class TuningCandidateResult:
     label: str
     values: Mapping[str, Any]
     results: tuple[float, ...]
+    run_ids: tuple[str, ...] = field(default=(), compare=False)
 
     @property
     def settings_text(self) -> str:
         """The hyperparameter values as text, such as `client.lr=0.1, strategy.beta=0.5`."""
         return format_settings(self.values)
 
+    @property
+    def has_score(self) -> bool:
+        """Whether all of its runs finished."""
+        return all(map(isfinite, self.results))
+
 
 @dataclass(frozen=True)
 class GridSearchResults:
-    """The results of the grid search that chose each method's hyperparameters before a comparison.
+    """The results of the tuning that chose each method's hyperparameters before a comparison.
 
     Attributes
     ----------
     metric : the metric that was optimized.
     validation_fraction : the fraction of the training data that was held out for scoring. None if no data was held
         out, because the objective can be computed exactly.
-    axes : the candidate values of each tuned key.
+    axes : the candidate values of each tuned key, or those at which a search started.
     seeds : the seeds of the tuning runs. The comparison uses different ones.
     grid_points : the result of every combination of values, method by method.
     skip_reasons : by (method, key), the reason why the key was not tuned for that method.
     last, num_averaged : the requested and the actual number of final evaluations that a result averages.
+    budget : the runs that each method could spend on a search. None for a fixed grid.
+    open_keys : by method, the keys for which worse values were not tried on both sides of the best.
     """
 
     metric: str
@@ -66,21 +82,32 @@ class GridSearchResults:
     skip_reasons: Mapping[tuple[str, str], str] = field(default_factory=dict)
     last: int = 1
     num_averaged: int = 1
+    budget: int | None = None
+    open_keys: Mapping[str, tuple[str, ...]] | None = None
 
     @cached_property
     def best_settings_by_method(self) -> dict[str, TuningCandidateResult]:
         """The best combination of hyperparameters for each tuned method, by the method's label."""
-        best: dict[str, TuningCandidateResult] = {}
-        for point in self.grid_points:
-            if point.label not in best or self._compute_ranking_score(point) > self._compute_ranking_score(
-                best[point.label]
-            ):
-                best[point.label] = point
-        return best
+        labels = dict.fromkeys(point.label for point in self.grid_points)
+        return {label: self.rank_trials(label)[0] for label in labels}
 
-    def _compute_ranking_score(self, point: TuningCandidateResult) -> float:
-        mean = sum(point.results) / len(point.results)
-        return (mean if higher_is_better(self.metric) else -mean) if isfinite(mean) else float("-inf")
+    def rank_trials(self, label: str) -> list[TuningCandidateResult]:
+        """Return the settings that a method tried, the best first."""
+        sign = 1 if higher_is_better(self.metric) else -1
+        points = [point for point in self.grid_points if point.label == label]
+        return sorted(points, key=lambda point: rank_scores([sign * value for value in point.results]), reverse=True)
+
+    def find_open_keys(self, label: str) -> tuple[str, ...]:
+        """Return the keys of a method for which a better value may lie beyond those tried."""
+        if self.open_keys is None:
+            return self.find_hyperparameters_at_grid_edge(self.best_settings_by_method[label])
+        return self.open_keys[label]
+
+    def get_verdict(self, label: str) -> str:
+        """Return "bracketed", "budget spent" or "all diverged" for a tuned method."""
+        if not self.best_settings_by_method[label].has_score:
+            return ALL_DIVERGED
+        return BUDGET_SPENT if self.find_open_keys(label) else BRACKETED
 
     def find_hyperparameters_at_grid_edge(self, point: TuningCandidateResult) -> tuple[str, ...]:
         """Return the hyperparameters whose value in one grid-search combination is the smallest or largest value tried.
@@ -102,9 +129,11 @@ class GridSearchResults:
         """
         if self.best_settings_by_method[point.label] is not point:
             return ""
-        if self._compute_ranking_score(point) == float("-inf"):
+        if not point.has_score:
             return "picked, although every setting had an unfinished run"
-        edges = self.find_hyperparameters_at_grid_edge(point)
+        edges = (
+            self.find_hyperparameters_at_grid_edge(point) if self.budget is None else self.find_open_keys(point.label)
+        )
         return f"picked; at the edge of {', '.join(edges)}" if edges else "picked"
 
     @property
@@ -137,7 +166,7 @@ class GridSearchResults:
                 point.label,
                 *(format_hyperparameter_value(point.values[key]) if key in point.values else "" for key in keys),
                 format_mean_with_interval(compute_t_confidence_interval(list(point.results)))
-                if self._compute_ranking_score(point) > float("-inf")
+                if point.has_score
                 else "–",
                 self.describe_candidate_selection(point),
             )
@@ -167,7 +196,7 @@ class GridSearchResults:
                 and bool(self.find_hyperparameters_at_grid_edge(point)),
             }
             for point in self.grid_points
-            for seed, value in zip(self.seeds, point.results, strict=True)
+            for seed, value in zip(self.seeds, point.results, strict=False)
         )
 
     def as_json(self) -> dict[str, Any]:
@@ -187,6 +216,8 @@ class GridSearchResults:
             "metric": self.metric,
             "validation": self.validation_fraction,
             "seeds": self.seeds,
+            "budget": self.budget,
+            "verdicts": {label: self.get_verdict(label) for label in self.best_settings_by_method},
             "tried": cells,
             "kept": skipped,
         }

@@ -11,6 +11,7 @@ from annotated_types import Ge, Gt, MinLen
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, RoundSelector, check_claimed_metric_and_round
+from fedsim.scenario.tuning import Tuning
 
 NonEmptyText = Annotated[str, MinLen(1)]
 BYTES_SENT, BYTES_STORED = "bytes_sent", "bytes_stored"
@@ -73,29 +74,8 @@ class PublishedResult:
     """Whether any lower mean meets the value too."""
 
 
-Grid = Mapping[str, Annotated[tuple[Any, ...], MinLen(1)]]
-
-
-@dataclass(frozen=True, kw_only=True)
-class CardTuning:
-    """A grid search on validation data, for each entry in each setting, before the card's seeds run."""
-
-    grid: Annotated[Grid, MinLen(1)]
-    """The values to try, by dotted key. No entry gets more trials than this grid has."""
-    entries: Mapping[str, Grid] = field(default_factory=dict)
-    """An entry's own values, by its label. They are combined with the first key of `grid`, and with as many of its
-    other keys as the budget allows."""
-    seeds: Annotated[int, Ge(1)] = 1
-    """The number of seeds for each combination. They differ from the card's seeds."""
-    metric: NonEmptyText | None = None
-    """The metric that chooses. The default is the accuracy, or else the loss."""
-    trials: Mapping[str, Any] = field(default_factory=dict)
-    """Settings of the trials alone, by dotted key: {validation: 0.1}."""
-
-    def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Check that the metric can rank the trials."""
-        if self.metric is not None and (message := explain_unrankable_metric(self.metric)) is not None:
-            yield "metric", message
+CardTuning = Tuning
+"""The name of release 0.5."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -140,8 +120,8 @@ class Card:
     """The expected running time of the experiment on two CPU cores."""
     quick: Annotated[Mapping[str, Any], MinLen(1)]
     """The settings that `--quick` overrides to shorten the experiment, by dotted key: {rounds: 100, card.seeds: 3}."""
-    tune: CardTuning | None = field(default=None, metadata=ADDED_LATER)
-    """The settings that are chosen on validation data."""
+    tune: Tuning | None = field(default=None, metadata=ADDED_LATER)
+    """The same as the section `tune`, but for `fedsim reproduce` alone."""
     columns: tuple[NonEmptyText, ...] = field(default=(), metadata=ADDED_LATER)
     """The columns of the main table: first the metric that ranks the entries, then metrics, rounds_to_target,
     bytes_sent or bytes_stored. The default is what the claims measure, in their order."""

@@ -46,11 +46,12 @@ from fedsim.scenario.sections import (
     ProbeConfig,
     RayEngine,
 )
+from fedsim.scenario.tuning import Tuning
 from fedsim.scenario.yaml_tree import MappingNode
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.task import LearningTask
 
-STUDY_SECTIONS = frozenset({"compare", "across", "sweep", "card", "figure"})
+STUDY_SECTIONS = frozenset({"compare", "across", "tune", "sweep", "card", "figure"})
 """The scenario sections that describe a set of runs (a study), such as a sweep. A single run ignores them."""
 
 
@@ -182,6 +183,10 @@ class Scenario:
     """The settings in which `fedsim compare` runs every entry: a list of values for each dotted key, as in
     `data.partition.alpha: [0.1, 1]`, or named groups of keys, as in `dataset: [{name: Digits, data.dataset: digits,
     model: linear}, ...]`. See [the guide](how-to/tables-and-figures.md).
+    """
+    tune: Tuning | None = field(default=None, metadata=ADDED_LATER)
+    """Tuning before a comparison: `{budget: 24}` gives each method 24 runs to find its best rates. See
+    [the guide](how-to/compare-and-tune.md).
     """
     sweep: Annotated[Mapping[str, Annotated[tuple[Any, ...], MinLen(1)]], MinLen(1)] | None = None
     """A list of values for each dotted key; `fedsim sweep` runs all combinations. With `search: tpe` or

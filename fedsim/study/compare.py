@@ -16,7 +16,7 @@ from fedsim.analysis.comparison_grid import SETTINGS_FOLDER, ComparisonGrid, wri
 from fedsim.analysis.curve_styles import assign_styles
 from fedsim.analysis.curves.plot import write_study_figure
 from fedsim.analysis.participation import do_runs_differ_in_participants
-from fedsim.analysis.run_result import RunResult
+from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.study_plan import PlanEntry, read_plan, write_plan
 from fedsim.analysis.tuning import GridSearchResults
 from fedsim.core import ScenarioError
@@ -37,8 +37,10 @@ from fedsim.study.run_execution import (
     lock_study_folder,
 )
 from fedsim.study.runner import StudyRunner
-from fedsim.study.search.optimized_metric import check_metric_is_reported
-from fedsim.study.search.tuning import HyperparameterTuningOptions, TuningGrid, build_tuning_grid, run_grid_search
+from fedsim.study.search.optimized_metric import check_metric_is_reported, warn_if_not_measured
+from fedsim.study.search.tuning import TUNING_FOLDER, TuningGrid, build_tuning_grid
+from fedsim.study.search.tuning_options import HyperparameterTuningOptions, read_tuning_request
+from fedsim.study.search.tuning_runs import TuningProgress, name_trial, run_searches
 from fedsim.study.seeds import resolve_seeds
 from fedsim.study.strategy_lists import (
     find_explicitly_set_keys,
@@ -116,8 +118,8 @@ def compare(
     target : a metric value, for reporting how long each strategy takes to reach it.
     last : the number of final evaluations to average.
     extra_metrics : metrics to report in addition to the usual ones.
-    tune : hyperparameters to tune first, on held-out training data and separate seeds. The scenario's `validation:`
-        then applies only to tuning.
+    tune : hyperparameters to tune first, on held-out training data and separate seeds. The default is the scenario's
+        `tune:`. Its `validation:` then applies only to tuning.
     overwrite : whether to repeat runs that already finished in `out` or in another study.
     parallel : the number of worker processes. The default uses up to all cores.
     lanes : whether compatible runs may train their clients in shared batches.
@@ -138,6 +140,9 @@ def compare(
         log.warning(
             "sweep: is ignored by `fedsim compare`; run it with `fedsim sweep`, or list settings under `across:`"
         )
+    tune = tune or read_tuning_request(scenario)
+    if tune is None and scenario.card is not None and scenario.card.tune is not None:
+        log.warning("card.tune: is ignored by `fedsim compare`; move it to a section `tune`, or use `fedsim reproduce`")
     study = plan_comparison(scenario, resolve_seeds(seeds, scenario.seed), baseline, target, tune)
     runs = study.list_runs()
     trials = [run for run in runs if run.trial is not None]
@@ -160,9 +165,26 @@ class ComparisonPlan:
     target: TargetMetricValue | None
 
     def list_runs(self) -> list[PlannedRun]:
-        """Return the compared runs, which tuning may still change, and then the trials."""
+        """Return the compared runs, which tuning may still change, and then the first trials."""
         compared = [run for part in self.parts for _, run in part.plan_runs(self.seeds)]
-        return compared + [run for part in self.parts if part.grid is not None for _, run in part.grid.planned_runs]
+        return compared + [run for part in self.parts if part.grid is not None for run in part.grid.planned_runs]
+
+    def predict_runs(self, recall: Callable[[PlannedRun], RunResult | None], last: int) -> list[PlannedRun]:
+        """Return all runs as far as recorded results decide them. An open search counts with its whole budget."""
+        absent = RunResult(Path(), NOT_RUN)
+        runs = []
+        for part in self.parts:
+            if part.grid is not None:
+                progress = TuningProgress(part.grid, last)
+                run_searches([progress], lambda batch: [recall(run) or absent for run in batch])
+                part = replace(part, scenarios=part.scenarios | progress.summarize()[1])
+                runs += [trial.run for trial in progress.trials]
+                for label in progress.unfinished:
+                    own = [trial for trial in progress.trials if trial.run.entry == label]
+                    missing = next(trial.run for trial in own if trial.outcome is absent)
+                    runs += [missing] * ((progress.grid.request.budget or 0) - len(own))
+            runs += [run for _, run in part.plan_runs(self.seeds)]
+        return runs
 
 
 def list_settings(scenario: Scenario) -> tuple[Setting, ...]:
@@ -188,10 +210,9 @@ def run_comparison(
 ) -> dict[str, Comparison]:
     """Tune and run the entries, and return the comparison in each setting by its label."""
     scenario, parts, folder = study.scenario, study.parts, runner.folder
-    for part in parts:
-        if part.grid is not None:
-            part.tuning, best = run_grid_search(part.grid, runner, last, part.announce(on_result))
-            part.scenarios |= best
+    if any(part.grid is not None and part.grid.request.budget for part in parts):
+        runner = runner.expecting(study.predict_runs(lambda _: None, last))
+    _tune(parts, runner, last, on_result)
     plan = [(part, label, run) for part in parts for label, run in part.plan_runs(study.seeds)]
     runs = [run for _, _, run in plan]
     styles: dict[str, int] = {}
@@ -245,14 +266,49 @@ def run_comparison(
     return comparisons
 
 
+def _tune(parts: Sequence[_SettingPlan], runner: StudyRunner, last: int, on_result: RunCallback | None) -> None:
+    """Run the trials of all settings in a subfolder of the study, and give each method its best values."""
+    searches = {part.setting.name: (part, TuningProgress(part.grid, last)) for part in parts if part.grid is not None}
+    in_subfolder = replace(runner, folder=runner.folder / TUNING_FOLDER)
+
+    def execute(runs: Sequence[PlannedRun]) -> list[RunResult]:
+        def start(finished: dict[int, RunResult], jobs: JobsByIndex) -> None:
+            reused = [index for index, outcome in finished.items() if outcome.status != NOT_RUN]
+            note = f", {len(reused)} of them finished before" if reused else ""
+            if selected := [*reused, *jobs]:
+                keys = dict.fromkeys(key for index in selected for key in runs[index].trial or ())
+                runner.report(f"tuning {', '.join(keys)}: {len(selected)} runs{note}")
+
+        def record(index: int, outcome: RunResult) -> None:
+            run = runs[index]
+            on_validation = run.scenario.validation is not None
+            announce = searches[run.setting][0].announce(on_result)
+            announce(ComparedRun(name_trial(run), run.scenario.seed, outcome, on_validation=on_validation))
+
+        return in_subfolder.run(runs, start, record)
+
+    run_searches([progress for _, progress in searches.values()], execute)
+    for part, progress in searches.values():
+        part.tuning, best = progress.summarize()
+        part.scenarios |= best
+        outcomes = (trial.outcome for trial in progress.trials)
+        warn_if_not_measured(progress.grid.request.name_option("metric"), progress.metric, outcomes)
+        for line in part.tuning.summary_lines:
+            runner.report(f"{part.setting.name}: {line}" if part.setting.name else line)
+
+
 def _plan_setting(
     setting: Setting, seeds: Sequence[int], target: TargetMetricValue | None, tune: HyperparameterTuningOptions | None
 ) -> _SettingPlan:
     """Build and check the scenario of each entry in one setting."""
     scenario = setting.scenario
+    if tune is not None:
+        tune = replace(tune, fixed_keys=(*tune.fixed_keys, *setting.values))
     tuned_keys = [] if tune is None else [*tune.all_axes, *map(replace_key_aliases, tune.all_axes)]
-    if varied := [key for key in tuned_keys if key in setting.values]:
-        raise ScenarioError(f"--tune: {varied[0]} is also an axis of `across`; remove it from one of them")
+    if tune is not None and (varied := [key for key in tuned_keys if key in setting.values]):
+        raise ScenarioError(
+            f"{tune.name_option()}: {varied[0]} is also an axis of `across`; remove it from one of them"
+        )
     entries = get_compared_methods_by_label(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
     scenarios = _build_compared_scenarios(scenario, entries)
     if target is not None:
@@ -269,7 +325,8 @@ def _plan_setting(
     if target is not None:
         check_metric_is_reported("--target", target.metric, scenarios.values())
     if grid is not None and grid.request.metric is not None:
-        check_metric_is_reported("--tune-metric", grid.request.metric, (point.tuning_scenario for point in grid.points))
+        trials = (point.tuning_scenario for point in grid.points)
+        check_metric_is_reported(grid.request.name_option("metric"), grid.request.metric, trials)
     names = name_entries(scenario, entries, scenarios, tuned_keys, setting.values)
     return _SettingPlan(setting, entries, scenarios, input_hashes, names, grid)
 

@@ -21,10 +21,11 @@ from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.scenario import Scenario, Variant, apply_quick_overrides, load, override
-from fedsim.scenario.card import Card, CardTuning, PublishedResult
+from fedsim.scenario.card import Card, PublishedResult
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.paper_claim import Claim
 from fedsim.scenario.raw_scenario import Overrides, read_scenario
+from fedsim.scenario.tuning import Tuning
 from fedsim.scenario.validation import INVALID, ValidationContext, validate_yaml_node
 from fedsim.scenario.yaml_tree import (
     MappingNode,
@@ -36,7 +37,6 @@ from fedsim.scenario.yaml_tree import (
 from fedsim.study.cards.added_methods import (
     add_methods,
     check_method_runs,
-    fit_grid_to_budget,
     mark_oracles,
     scale_server_rates,
 )
@@ -46,7 +46,7 @@ from fedsim.study.cards.provenance import compute_dataset_sha256 as compute_data
 from fedsim.study.compare import ComparisonPlan, list_settings, plan_comparison, run_comparison, write_results
 from fedsim.study.run_execution import open_study_folder
 from fedsim.study.runner import StudyRunner
-from fedsim.study.search.tuning import HyperparameterTuningOptions
+from fedsim.study.search.tuning_options import HyperparameterTuningOptions, combine_grids, request_from_section
 from fedsim.study.seeds import resolve_seeds
 from fedsim.study.strategy_lists import get_compared_methods_by_label
 from fedsim.system.process_resources import count_usable_cores
@@ -163,7 +163,6 @@ def _find_invalid_claim_references(scenario: Scenario, is_shortened: bool) -> It
         references += [(f"card.claims.{k}", key, getattr(claim, key), claim) for key in ("of", claim.comparison_kind)]
     references += [(f"card.published.{k}", "of", number.of, number) for k, number in enumerate(card.published)]
     references += [("card.oracles", str(k), label, None) for k, label in enumerate(card.oracles)]
-    references += [("card.tune.entries", label, label, None) for label in (card.tune.entries if card.tune else ())]
     settings = [setting.name for setting in list_settings(scenario)]
     for section, key, label, claimed in references:
         if claimed is not None and claimed.setting not in (None, *settings):
@@ -253,13 +252,14 @@ def reproduce(
     added_runs = [run for run in runs if run.entry in added]
     card = mark_oracles(card, added_runs, report)
     folder = Path("runs", "cards", f"{path.stem}-quick" if quick else path.stem) if out is None else resolve_path(out)
-    journal = CardJournal(
-        card, Part.parse(only, runs), folder, None if record is None else resolve_path(record), report
-    )
+    file = None if record is None else resolve_path(record)
+    journal = CardJournal(replace(card, tune=_get_tuning(scenario)), Part.parse(only, runs), folder, file, report)
     journal.data_hashes.compute(scenario, study.seeds[0])  # Missing data are reported first.
     if added and not overwrite:
-        baselines = [run for run in runs if run.entry not in added]
-        journal.quote_baselines(path.parent / "results" / f"{path.stem}.jsonl", baselines)
+        journal.read_shipped(path.parent / "results" / f"{path.stem}.jsonl")
+    runs = study.predict_runs((lambda _: None) if overwrite else journal.look_up, card.last)
+    if added and not overwrite:
+        journal.explain_quoting([run for run in runs if run.entry not in added])
     cores = min(parallel or 10**6, count_usable_cores())
     journal.announce(runs, _estimate_round_s(path, plain, quick), cores, overwrite=overwrite)
     for run in {run.entry: run for run in added_runs}.values():
@@ -322,21 +322,22 @@ def _plan_tuning(
     """Return the grid of each entry. A key that `--set` has `fixed` keeps its value."""
     own = HyperparameterTuningOptions.from_options(tune)
     if own is not None and not added:
-        raise ScenarioError("--tune: gives the grid of an added method; pass --add too, or set card.tune")
+        raise ScenarioError("--tune: gives the grid of an added method; pass --add too, or set `tune`")
 
-    def free(values: Mapping[str, Any]) -> dict[str, Any]:
-        return {key: value for key, value in values.items() if key not in fixed}
-
-    tuning = _get_scenario_card(scenario).tune or CardTuning(grid={})
-    grids = {
-        label: free(fit_grid_to_budget(grid, tuning.grid, f"card.tune.entries.{label}"))
-        for label, grid in tuning.entries.items()
-    }
+    section = _get_tuning(scenario) or Tuning()
+    request = request_from_section(scenario, section, "tune" if scenario.tune else "card.tune", fixed)
+    grids = dict(request.axes_by_label)
     for label in added:
-        default = scale_server_rates(free(tuning.grid), scenario, label)
-        grids[label] = dict(default if own is None else fit_grid_to_budget(own.axes, default))
-    options = HyperparameterTuningOptions(free(tuning.grid), tuning.seeds, tuning.metric, grids, free(tuning.trials))
-    return options if options.all_axes else None
+        default = scale_server_rates(request.axes, scenario, label)
+        grids[label] = default if own is None else combine_grids(own.axes, default, section.budget, "--tune")
+    request = replace(request, axes_by_label=grids)
+    if own is not None:
+        request = replace(request, locations={})
+    return request if request.all_axes else None
+
+
+def _get_tuning(scenario: Scenario) -> Tuning | None:
+    return scenario.tune or _get_scenario_card(scenario).tune
 
 
 def _estimate_round_s(path: Path, changed: Scenario, quick: bool) -> float:
@@ -351,9 +352,9 @@ def _estimate_round_s(path: Path, changed: Scenario, quick: bool) -> float:
         for entry in get_compared_methods_by_label(setting.scenario).values():
             length = (entry if isinstance(entry, Variant) else setting).scenario.rounds
             rounds += card.seeds * length
-            if card.tune is not None:
-                trials = prod(map(len, card.tune.grid.values()))
-                rounds += trials * card.tune.seeds * card.tune.trials.get("rounds", length)
+            if (tuning := _get_tuning(scenario)) is not None:
+                trials = tuning.budget or prod(map(len, tuning.grid.values())) * tuning.seeds
+                rounds += trials * tuning.trials.get("rounds", length)
     return 2 * 3600 * (card.hours.quick if quick else card.hours.full) / rounds
 
 

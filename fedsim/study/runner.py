@@ -8,7 +8,9 @@ from pathlib import Path
 from typing import Protocol
 
 from fedsim.analysis.run_result import RunResult
+from fedsim.scenario.sections import get_requested_device
 from fedsim.study.copied_runs import copy_finished_runs
+from fedsim.study.forking import count_worker_processes
 from fedsim.study.run_execution import (
     ExecutableRun,
     JobsByIndex,
@@ -88,6 +90,14 @@ class StudyRunner:
             on_progress=self.on_progress,
         )
         return [results[index] for index in range(len(plan))]
+
+    def expecting(self, runs: Sequence[PlannedRun]) -> StudyRunner:
+        """Choose the number of processes for all of a study's runs, if they come in batches too small to tell."""
+        is_local = all(run.cluster_address is None and run.scenario.engine.kind == "serial" for run in runs)
+        if not is_local or any(get_requested_device(run.scenario.engine) != "cpu" for run in runs):
+            return self
+        count = count_worker_processes(self.parallel, sum(run.scenario.rounds for run in runs), trains_in_process=True)
+        return replace(self, parallel=count, allow_in_process=False) if count > 1 else self
 
     def report(self, text: str) -> None:
         """Send a progress message, unless the study is quiet."""

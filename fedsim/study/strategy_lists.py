@@ -13,7 +13,8 @@ from dataclasses import MISSING, fields, replace
 from typing import Any, cast
 
 from fedsim.core import Problem, Rule, ScenarioError
-from fedsim.core.config.serialization import format_option_value_for_label, serialize_config_value
+from fedsim.core.config.key_aliases import replace_key_aliases
+from fedsim.core.config.serialization import format_option_value_for_label, get_config_options, serialize_config_value
 from fedsim.scenario import (
     STUDY_SECTIONS,
     Scenario,
@@ -28,7 +29,7 @@ from fedsim.scenario import (
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.released_names import is_released_name
-from fedsim.scenario.yaml_tree import yaml_node_to_python_value
+from fedsim.scenario.yaml_tree import find_yaml_node_at_path, yaml_node_to_python_value
 from fedsim.strategies import get_catalog
 from fedsim.strategies.plugin import EXTENSION_POINT
 from fedsim.strategies.stock import StockFlowerStrategy
@@ -365,11 +366,16 @@ def find_explicitly_set_keys(scenario: Scenario, entries: Mapping[str, Any]) -> 
     if scenario.compare is None and not any(isinstance(entry, Variant) for entry in entries.values()):
         return dict.fromkeys(entries, ())
     keys = {}
-    for name, entry in entries.items():
+    for position, (name, entry) in enumerate(entries.items()):
         if isinstance(entry, Variant):
             keys[name] = entry.overridden_keys
-        else:
-            keys[name] = tuple(f"strategy.{key}" for key, _ in _list_non_default_options(entry))
+            continue
+        node = scenario.origin and find_yaml_node_at_path(scenario.origin.tree, ("compare", str(position)))
+        written = {replace_key_aliases(f"strategy.{key}") for key in getattr(node, "entries", ())}
+        # A rule object or a saved scenario lists every option, so only its values show what the user chose.
+        if written >= {f"strategy.{key}" for key in get_config_options(entry)}:
+            written = set()
+        keys[name] = tuple(written | {f"strategy.{key}" for key, _ in _list_non_default_options(entry)})
     return keys
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -36,6 +37,7 @@ from fedsim.system.signals import StopSignals, get_stop_signals
 if TYPE_CHECKING:
     import pandas as pd
 
+log = logging.getLogger(__name__)
 CSV_FILE = "sweep.csv"
 
 
@@ -194,6 +196,8 @@ def sweep(
         batches: TrialGenerator = _yield_all_grid_runs(_expand_hyperparameter_grid(scenario, source, overrides))
     else:
         batches = generate_trials(scenario, search, scorer)
+        if scenario.validation is None and scenario.data.dataset != "quadratic":
+            log.warning("sweep.search: selects on the test set, which flatters the best trial; add `validation: 0.2`")
     naming = batch = next(batches)  # The folder's name is derived from the first batch.
     # Name the folder after a full batch, so that a later call with more trials finds the same folder.
     if search is not None and search.options.trials < search.options.batch:

@@ -17,7 +17,6 @@ from fedsim.cards import splits
 from fedsim.cli import main
 from fedsim.data.sources import get_catalog as sources
 from fedsim.scenario import from_dict
-from fedsim.study.cards.added_methods import fit_grid_to_budget
 from fedsim.study.cards.provenance import hash_protocol
 from fedsim.study.reproduce import (
     hash_data_by_seed,
@@ -26,6 +25,7 @@ from fedsim.study.reproduce import (
     plan_card,
     read_card_section,
 )
+from fedsim.study.search.tuning_options import fit_grid_to_budget
 from fedsim.study.strategy_lists import get_compared_methods_by_label
 from tests.data.stand_ins import write_cifar, write_heart_disease
 

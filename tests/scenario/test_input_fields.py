@@ -75,7 +75,7 @@ NON_INPUT_FIELDS = {
     ("Wandb", "project"),
     ("CheckpointConfig", "path"),  # an output path
     *(("Card", name) for name in ("title", "ours", "files", "baseline", "columns", "oracles")),  # prose
-    *(("CardTuning", name) for name in ("grid", "entries", "metric", "trials")),
+    *(("Tuning", name) for name in ("grid", "entries", "metric", "trials")),
     *((name, "setting") for name in ("Claim", "PublishedResult")),
     *(("PaperSource", name) for name in ("paper", "code", "commit")),
     *(

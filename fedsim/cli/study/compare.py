@@ -55,12 +55,13 @@ def compare(
         list[str] | None,
         typer.Option(
             metavar="KEY=VALUE,...",
-            help="First tune this key for each strategy on a validation split; repeat the option for a grid.",
+            help="First tune this key for each strategy; repeat for a grid. For a search, --set tune.budget=24.",
         ),
     ] = None,
     tune_seeds: Annotated[
-        int, typer.Option(min=1, metavar="K", help="Seeds per tuned value. The comparison uses different seeds.")
-    ] = 2,
+        int | None,
+        typer.Option(min=1, metavar="K", help="Seeds per trial; default `tune.seeds`, or 2 without `tune:`."),
+    ] = None,
     tune_metric: Annotated[
         str | None,
         typer.Option(metavar="METRIC", help="The metric to tune for; default accuracy if there is one, or loss."),
@@ -132,10 +133,11 @@ def compare(
     seed_list = resolve_seeds(parse_seeds(seeds), loaded.seed)
     is_serial = loaded.engine.kind in ("auto", "serial") and not getattr(loaded.engine, "address", None)
     num_settings = max(1, len(loaded.origin.settings if loaded.origin is not None else ()))
+    runs_per_method = len(seed_list) + ((loaded.tune is not None and loaded.tune.budget) or 0)
     if (
         forking.count_worker_processes(
             parallel,
-            loaded.rounds * len(loaded.compare or ()) * len(seed_list) * num_settings,
+            loaded.rounds * len(loaded.compare or ()) * runs_per_method * num_settings,
             trains_in_process=is_serial,
         )
         > 1
@@ -149,7 +151,7 @@ def compare(
     from fedsim.analysis.tuning import TUNING_FILE as TUNING
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target_metric_value
-    from fedsim.study.search.tuning import HyperparameterTuningOptions
+    from fedsim.study.search.tuning_options import read_tuning_request
 
     with exit_on_interrupt_signal():
         comparison = run_all(
@@ -159,7 +161,7 @@ def compare(
             baseline=baseline,
             target=None if target is None else parse_target_metric_value(target),
             last=last,
-            tune=HyperparameterTuningOptions.from_options(tune, tune_seeds, tune_metric),
+            tune=read_tuning_request(loaded, tune, tune_seeds, tune_metric),
             overwrite=overwrite,
             parallel=parallel,
             lanes=lanes,

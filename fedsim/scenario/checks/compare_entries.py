@@ -41,6 +41,7 @@ FIXED_IN_VARIANTS = {
     "compare": "a variant is a single entry of a comparison",
     "across": "every entry runs in every setting",
     "sweep": "a variant is a single entry of a comparison",
+    "tune": "all entries get the same tuning; name an entry's own keys under `tune.entries`",
     "card": "`card:` describes the whole comparison",
     "figure": "a figure shows the whole comparison",
     "folder": "relative paths are resolved against the scenario's folder",

@@ -24,7 +24,8 @@ from fedsim.strategies.shorthands.base import FedAvgVariant
 
 WITHOUT_DELTA = "the run works without `privacy.delta`, and then reports no epsilon"
 UNRELATED_SECTIONS = frozenset(
-    {"privacy", "compare", "across", "sweep", "card", "figure", "origin", "evaluate", "probe", "engine", "metrics"}
+    {"privacy", "origin", "evaluate", "probe", "engine", "metrics"}
+    | {"compare", "across", "tune", "sweep", "card", "figure"}
 )
 """The sections that do not act on a run's training."""
 REVIEWED_SECTIONS = frozenset(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from math import prod
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -15,10 +14,9 @@ from fedsim.core.config.serialization import serialize_config_value
 from fedsim.metrics import MetricsConfig
 from fedsim.scenario import Scenario, Variant, override, parse_yaml_text
 from fedsim.scenario.card import Card
-from fedsim.scenario.config_types import get_config_keys
 from fedsim.study.run_execution import PlannedRun
 from fedsim.study.runner import StudyRunner
-from fedsim.study.search.tuning import CandidateValues
+from fedsim.study.search.tuning_options import CandidateValues, qualify_key
 from fedsim.study.strategy_lists import (
     CommandLineScenarioVariant,
     append_scenario_variants,
@@ -50,7 +48,7 @@ def add_methods(scenario: Scenario, methods: Sequence[str], report: Callable[[st
             report(f"{entry['name']} runs without the probe, which does not apply to it")
         strategy = _list_strategies(extended)[entry["name"]]
         for option, value in shared.items():
-            key = _qualify(option)
+            key = qualify_key(option)
             if key in entry or serialize_config_value(getattr(strategy, option, None)) == value:
                 continue
             try:
@@ -87,12 +85,7 @@ def _build_entry(name: str, options: dict[str, str]) -> dict[str, Any]:
     reference = f"{os.path.abspath(os.path.expanduser(file))}:{member}" if file.endswith(".py") else name
     entry: dict[str, Any] = {"name": ":".join([member, *map("=".join, options.items())])}
     entry["strategy"] = {"name": reference}
-    return entry | {_qualify(key): parse_yaml_text(value) for key, value in options.items()}
-
-
-def _qualify(key: str) -> str:
-    """Take a key that starts with no section of a scenario for an option of the strategy."""
-    return key if key.partition(".")[0] in get_config_keys(Scenario) else f"strategy.{key}"
+    return entry | {qualify_key(key): parse_yaml_text(value) for key, value in options.items()}
 
 
 def _append_entry(scenario: Scenario, entry: dict[str, Any]) -> Scenario:
@@ -130,25 +123,6 @@ def scale_server_rates(grid: CandidateValues, scenario: Scenario, label: str) ->
     if _SERVER_RATE not in grid or not own or not first or own == first:
         return grid
     return {**grid, _SERVER_RATE: tuple(float(f"{rate * own / first:.6g}") for rate in grid[_SERVER_RATE])}
-
-
-def fit_grid_to_budget(own: CandidateValues, default: CandidateValues, where: str = "--tune") -> CandidateValues:
-    """Combine a method's own grid with the first key of the card's, and with as many of the others as fit.
-
-    >>> fit_grid_to_budget({"fade": (0, 1)}, {"client.lr": (1, 2, 3), "strategy.server_lr": (1, 2)})
-    {'client.lr': (1, 2, 3), 'strategy.fade': (0, 1)}
-    """
-    budget = prod(map(len, default.values()))
-    grid = dict([*default.items()][:1]) | {_qualify(key): values for key, values in own.items()}
-    if default and (trials := prod(map(len, grid.values()))) > budget:
-        sizes = " x ".join(f"{len(values)} of {key}" for key, values in grid.items())
-        raise ScenarioError(
-            f"{where}: makes {trials} trials ({sizes}), but each method gets {budget}; list fewer values"
-        )
-    for key, values in default.items():
-        if key not in grid and prod(map(len, grid.values())) * len(values) <= budget:
-            grid[key] = values
-    return grid
 
 
 def check_method_runs(run: PlannedRun, signals: StopSignals) -> None:

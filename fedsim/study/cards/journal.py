@@ -64,11 +64,24 @@ class CardJournal:
         self._files = {path: read_records(path) for path in (folder / RECORDS_FILE, file) if path is not None}
         self._own = self._files[folder / RECORDS_FILE]
         self._quotable = {} if file is None else dict(self._files[file])
+        self._shipped: dict[RecordKey, RunRecord] = {}
 
-    def quote_baselines(self, file: Path, runs: Sequence[PlannedRun]) -> None:
-        """Let the shipped records replace these runs, and say why if some cannot."""
-        shipped = read_records(file)
-        self._quotable = shipped | self._quotable
+    def read_shipped(self, file: Path) -> None:
+        """Let the records that come with a card replace its runs."""
+        self._shipped = read_records(file)
+        self._quotable = self._shipped | self._quotable
+
+    def look_up(self, run: PlannedRun) -> RunResult | None:
+        """Return a run's recorded result, if there is one."""
+        if not (self._quotable or self._own):
+            return None
+        key = self._identify(run)
+        record = self._quotable.get(key) or self._own.get(key)
+        return None if record is None else record.as_result(Path())
+
+    def explain_quoting(self, runs: Sequence[PlannedRun]) -> None:
+        """Say how many of the baselines' runs the shipped records replace, and why not the others."""
+        shipped = self._shipped
         data = {(record.setting, record.entry, record.seed): record.data for record in shipped.values()}
         reasons = Counter[str]()
         runs = [run for run in runs if run in self.part]
@@ -132,9 +145,4 @@ class CardJournal:
         return run.setting, run.entry, hash_protocol(run), self.data_hashes.compute(run.scenario, run.scenario.seed)
 
     def _list_missing(self, runs: Sequence[PlannedRun], records: dict[RecordKey, RunRecord]) -> list[PlannedRun]:
-        """Predict which runs have no record. A tuned entry's scenario is not known yet, so its trials speak for it."""
-        missing = [run for run in runs if not records or self._identify(run) not in records]
-        tuned = {(run.setting, run.entry) for run in runs if run.trial is not None}
-        tuned -= {(run.setting, run.entry) for run in missing if run.trial is not None}
-        done = {(*key[:2], record.seed) for key, record in records.items() if key[:2] in tuned}
-        return [run for run in missing if (run.setting, run.entry, run.scenario.seed) not in done]
+        return [run for run in runs if not records or self._identify(run) not in records]

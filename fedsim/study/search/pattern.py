@@ -1,0 +1,193 @@
+"""The search behind `tune.budget`: a pattern search on a logarithmic scale.
+
+`propose` is a pure function of the scores so far, so a search replays from stored runs and does not depend on how
+they are executed. It has four stages:
+
+1. Try the grid of starting values.
+2. While all trials have diverged or score alike, as they do at chance, try much smaller and larger rates.
+3. Try the neighbors of the best point, first at a factor of 4 and then of 2. One direction trades the client's rate
+   against the server's at a constant product, because good values lie along that ridge.
+4. Spend a quarter of the budget on further seeds for the best few points.
+
+A *point* has one number per axis. Its *scores* are one per seed; higher is better, and NaN means diverged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import product
+from math import inf, isfinite
+from typing import Literal
+
+from fedsim.analysis.tuning import rank_scores
+
+Point = tuple[float, ...]
+Scores = Mapping[Point, Sequence[float]]
+Move = Mapping[int, float]
+"""Factors by the index of the axis."""
+
+COARSE, FINE = 4.0, 2.0
+MAX_RUNGS = 3
+"""How many coarse steps stage 2 takes in each direction, unless everything diverges."""
+ALIKE = 0.05
+"""Scores this close tell nothing about the direction. The margin is relative for scores beyond 1."""
+
+
+@dataclass(frozen=True)
+class Axis:
+    """One tuned key, with its starting values and its valid range. The values of a choice are only indices."""
+
+    starts: tuple[float, ...]
+    kind: Literal["rate", "number", "integer", "choice"] = "rate"
+    low: float = 0.0
+    high: float = inf
+    includes_low: bool = True
+    includes_high: bool = True
+
+    def scale(self, value: float, factor: float) -> float:
+        """Multiply a value, but stay in the range. An open end is approached by the same factor.
+
+        >>> Axis((0.9,), "number", high=1, includes_high=False).scale(0.9, 2)
+        0.95
+        """
+        if value == 0 and factor > 1:
+            moved = min((start for start in self.starts if start > 0), default=min(self.high, 1)) / factor
+        else:
+            moved = value * factor
+        if self.kind == "integer":
+            moved = max(round(moved), value + 1) if factor > 1 else int(moved)
+        if moved >= self.high:
+            return self.high if self.includes_high else round(self.high - (self.high - value) / factor, 12)
+        if moved <= self.low:
+            return self.low if self.includes_low else round(self.low + (value - self.low) * factor, 12)
+        return moved
+
+
+@dataclass(frozen=True)
+class Space:
+    """The axes of one method. `is_valid` rejects the combinations that their ranges do not."""
+
+    axes: Sequence[Axis]
+    is_valid: Callable[[Point], bool] = lambda _: True
+
+    @property
+    def grid(self) -> list[Point]:
+        """All combinations of the starting values."""
+        return list(product(*(axis.starts for axis in self.axes)))
+
+    def find_axes(self, *kinds: str) -> list[int]:
+        """Return the indices of the axes of some kinds."""
+        return [k for k, axis in enumerate(self.axes) if axis.kind in kinds]
+
+    def move(self, point: Point, move: Move) -> Point:
+        """Scale some of a point's values."""
+        return tuple(self.axes[k].scale(value, move[k]) if k in move else value for k, value in enumerate(point))
+
+
+def propose(space: Space, scores: Scores, budget: int) -> list[Point]:
+    """Return the points to train next, each on the first seed that it has not had. None are left at the end.
+
+    >>> space = Space([Axis((0.1,))])
+    >>> propose(space, {}, budget=24)
+    [(0.1,), (0.025,), (0.4,)]
+    >>> propose(space, {(0.1,): [0.6], (0.025,): [0.4], (0.4,): [0.8]}, budget=24)
+    [(1.6,), (0.2,), (0.8,)]
+    """
+    repeats = min(budget // 4, budget - len(space.grid))
+    # A batch has a fixed size, because the number of cores must not change the search.
+    room = min(max(2, budget // 8), budget - repeats - len(scores))
+    if not scores and len(space.grid) > 1:
+        return space.grid
+    if not scores:
+        (start,) = space.grid
+        return _keep_new(space, {}, [start, *_list_neighbors(space, start, {})])[:room]
+    if all(len(seeds) == 1 for seeds in scores.values()):
+        ladder = _keep_new(space, scores, _list_rungs(space, scores))
+        points = ladder or _keep_new(space, scores, _list_neighbors(space, _rank(scores)[0], scores))
+        if points[:room]:
+            return points[:room]
+    return _choose_repeats(scores, repeats, budget)
+
+
+def _rank(scores: Scores) -> list[Point]:
+    return sorted(scores, key=lambda point: rank_scores(scores[point]), reverse=True)
+
+
+def _keep_new(space: Space, scores: Scores, points: Sequence[Point] | Iterator[Point]) -> list[Point]:
+    return [point for point in dict.fromkeys(points) if point not in scores and space.is_valid(point)]
+
+
+def _list_rungs(space: Space, scores: Scores) -> Iterator[Point]:
+    """Yield ever smaller and larger rates if the scores show no direction. Divergence rules out the larger ones."""
+    finite = [seeds[0] for seeds in scores.values() if isfinite(seeds[0])]
+    if finite and max(finite) - min(finite) > ALIKE * max(1, abs(max(finite))):
+        return
+    rates = space.find_axes("rate")
+    for rung in range(1, 1 + (MAX_RUNGS if finite else len(scores) + 1)):
+        yield space.move(min(space.grid), dict.fromkeys(rates, COARSE**-rung))
+        if len(finite) == len(scores):
+            yield space.move(max(space.grid), dict.fromkeys(rates, COARSE**rung))
+
+
+def _list_moves(space: Space) -> Iterator[Move]:
+    """Yield the directions in the order of their usual effect on the score, each downward and upward."""
+    rates, options = space.find_axes("rate"), space.find_axes("number", "integer")
+    coarse: list[Move] = [{k: COARSE} for k in rates[:1] or options]
+    fine: list[Move] = [{k: FINE} for k in (*options, *rates)]
+    if len(rates) == 2:
+        client, server = rates
+        coarse.append({client: COARSE, server: 1 / COARSE})
+        fine.append({client: FINE, server: 1 / FINE})
+    for move in (*coarse, *fine):
+        yield {k: 1 / factor for k, factor in move.items()}
+        yield move
+
+
+def _list_neighbors(space: Space, best: Point, scores: Scores) -> list[Point]:
+    """Return the neighbors of a point, except those that lie behind a worse one."""
+    moved = [space.move(best, move) for move in _list_moves(space)]
+    moved = [point for point in moved if not any(_lies_between(other, best, point) for other in scores)]
+    choices = [(*best[:k], value, *best[k + 1 :]) for k in space.find_axes("choice") for value in space.axes[k].starts]
+    return moved + choices
+
+
+def _lies_between(point: Point, start: Point, end: Point) -> bool:
+    return all(
+        x == a if a == b else x != a and min(a, b) <= x <= max(a, b) for x, a, b in zip(point, start, end, strict=True)
+    )
+
+
+def _choose_repeats(scores: Scores, repeats: int, budget: int) -> list[Point]:
+    """Give two thirds of the repeats to the best points, and the rest to the better half of those."""
+    left = repeats - sum(len(seeds) - 1 for seeds in scores.values())
+    ranked = [point for point in _rank(scores) if all(map(isfinite, scores[point]))]
+    chosen = ranked[: left if left < repeats else left - left // 3]
+    # One point alone has no rival to be compared with.
+    return chosen if len(chosen) > 1 else []
+
+
+def find_open_axes(space: Space, scores: Scores, best: Point) -> list[int]:
+    """Return the axes on which `best` is not bracketed.
+
+    A side is closed if the range ends there, or if a point on that side was tried whose other values are at most a
+    coarse step away.
+    """
+    if len(scores) > 1 and len({seeds[0] for seeds in scores.values()}) == 1:
+        return space.find_axes("rate", "number", "integer")
+
+    def is_closed(k: int, factor: float) -> bool:
+        beyond = space.move(best, {k: factor})
+        if beyond == best or not space.is_valid(beyond):
+            return True
+        side = (point for point in scores if (point[k] - best[k]) * (factor - 1) > 0)
+        return any(
+            all(_is_near(space.axes[j], point[j], best[j]) for j in range(len(best)) if j != k) for point in side
+        )
+
+    numeric = space.find_axes("rate", "number", "integer")
+    return [k for k in numeric if not (is_closed(k, 1 / FINE) and is_closed(k, FINE))]
+
+
+def _is_near(axis: Axis, first: float, second: float) -> bool:
+    return first == second or (axis.kind != "choice" and max(first, second) <= COARSE * min(first, second))
