@@ -19,6 +19,7 @@ from fedsim.clients.kernels.data_loading import ExampleSource, copy_to_tensor
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.contracts import Parameters
 from fedsim.data import QuadraticData
+from fedsim.models.modules.input_output_hooks import keeping_all_outputs
 
 
 class ClientBatches:
@@ -58,7 +59,7 @@ class ClientBatches:
 
     def loss_at(self, params: Parameters, x: Tensor, y: Tensor) -> float:
         """Return the mean loss on the batch (x, y) of the model with the flat parameter vector `params`."""
-        with torch.no_grad():
+        with torch.no_grad(), keeping_all_outputs(keeps=False):
             self._model.write_parameters(params)
             output = self._model.module(x)
             if isinstance(self._source, QuadraticExampleSource):

@@ -23,6 +23,7 @@ from fedsim.core import ClientData, LocalTrainingConfig, ScenarioError
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, STEP_METHODS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.models.modules import random_generators
+from fedsim.models.modules.input_output_hooks import keeping_all_outputs
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 
 BroadcastVectors = Mapping[str, npt.NDArray[Any]]
@@ -227,7 +228,7 @@ def _run_batch_hooks(hooks: LaneHooks, row: int, lr: float, number: int, batch: 
     runner = hooks.runner
     get_model = partial(ModuleModel, runner.module, runner.recorder, is_custom=True)
     # The loop goes on with its own random draws.
-    with random_generators.restoring_generators(runner.device), torch.enable_grad():
+    with random_generators.restoring_generators(runner.device), torch.enable_grad(), keeping_all_outputs(keeps=False):
         step = hooks.begin_step(row, number, lr, batch, positions, get_model)
     return step.x, step.y
 

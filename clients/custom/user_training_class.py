@@ -33,6 +33,7 @@ from fedsim.core.messages import BATCH_OF_ONE_ADVICE
 from fedsim.core.training_method import CLIENT_ARGUMENT, SHARED_ARGUMENT, LocalTrainingResult, TrainingMethod
 from fedsim.data import QuadraticData
 from fedsim.data.lazy import ExampleError
+from fedsim.models.modules.input_output_hooks import keeping_all_outputs
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError, format_error, wrap_user_error
 from fedsim.plugins.randomness import rejecting_unseeded_generators, restoring_global_generators
 from fedsim.plugins.reference import find_definition_file_and_line
@@ -170,6 +171,7 @@ class _UserTrainingAdapter:
                 restoring_global_generators(),  # This also keeps a lazy dataset's thread from using them.
                 temporarily_seed_random_generators(self._seed, RANDOM_KEY_TAG, round, client),
                 rejecting_unseeded_generators(),
+                keeping_all_outputs(),
                 forbid_shared_state_changes(self._user_object, self._location),
             ):
                 yield

@@ -10,11 +10,13 @@ from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from fedsim.models.config import CustomModel
+from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.models.config import CustomModel, Model
 from fedsim.models.lora import Lora
 from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
+    PluginOption,
     accepts_var_kwargs,
     build_invalid_plugin_error,
     build_plugin_config,
@@ -27,17 +29,31 @@ if TYPE_CHECKING:
 
 SHAPE_ARGUMENTS = ("input_shape", "num_classes", "num_outputs")
 """The arguments that fedsim supplies to a custom model."""
-OVERRIDABLE_KEYS = ("lora", "save")
+OVERRIDABLE_KEYS = ("lora", "save", "logits")
 """The keys under `model` that are passed to a custom module, instead of being used by fedsim, if the module's signature
 accepts them."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class _CustomModelAcceptingKwargs(CustomModel):
+class _PluginModel(CustomModel):
+    """The config of a user's callable or module."""
+
+    logits: int | str | None = field(default=None, metadata=ADDED_LATER)
+    """The index or the key of the logits, if `forward` returns a tuple or a mapping in which several entries fit. A
+    module that has a parameter `logits` or `**kwargs` receives this key instead."""
+
+
+def find_logits_key(config: Model) -> int | str | None:
+    """Return `model.logits`, unless it is an option of the user's module."""
+    is_passed = any(option.name == "logits" for option in getattr(config, "passed", ()))
+    return config.logits if isinstance(config, _PluginModel) and not is_passed else None
+
+
+@dataclass(frozen=True, kw_only=True)
+class _CustomModelAcceptingKwargs(_PluginModel):
     """The config of a custom model whose constructor takes `**kwargs`.
 
-    For such a model, fedsim does not interpret the scenario keys `model.lora` and `model.save`. It passes their values
-    to the constructor, like any other option.
+    For such a model, fedsim does not interpret `OVERRIDABLE_KEYS`. It passes their values to the constructor.
     """
 
     # The saved scenario omits these keys unless the user sets them. Otherwise a resumed run would pass fedsim's default
@@ -84,7 +100,12 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     options = tuple(
         replace(option, is_from_kwargs=False) if option.name in OVERRIDABLE_KEYS else option for option in options
     )
-    base = _CustomModelAcceptingKwargs if not is_instance and accepts_var_kwargs(plugin_ref.target) else CustomModel
+    base: type = _PluginModel
+    if not is_instance and accepts_var_kwargs(plugin_ref.target):
+        base = _CustomModelAcceptingKwargs
+        # fedsim supplies only what the signature names, so the scenario may set the others.
+        unnamed = [name for name in SHAPE_ARGUMENTS if name in plugin_ref.option_keys and name not in argument_names]
+        options += tuple(PluginOption(name, Any) for name in unnamed)
     return build_plugin_config(
         extension_point,
         plugin_ref,

@@ -20,8 +20,9 @@ from fedsim.models.lora import find_lora
 from fedsim.models.lora.layers import add_adapters
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers, build_buffer_layout, mark_constant_buffers, set_training_mode
-from fedsim.models.modules.input_output_hooks import add_input_output_hooks
+from fedsim.models.modules.input_output_hooks import LogitsHook, add_input_output_hooks
 from fedsim.models.modules.weight_files import load_initial_weights
+from fedsim.models.plugin import find_logits_key
 from fedsim.plugins.errors import format_error
 from fedsim.system.memory_limit import describe_allocation_error, find_memory_limit, is_allocation_error
 
@@ -121,7 +122,8 @@ def _build_seeded_module(
             is_module = isinstance(module, nn.Module)
             if is_module:
                 if isinstance(config, CustomModel):
-                    add_input_output_hooks(module, fields)
+                    logits = LogitsHook(find_logits_key(config), num_classes, None if fields else tuple(input_shape))
+                    add_input_output_hooks(module, fields, logits)
                 _materialize_lazy_layers(module, torch.zeros((1, *input_shape), dtype=dtype))
         except Exception as error:
             if is_allocation_error(error.__cause__ or error):

@@ -1,4 +1,4 @@
-"""Let fedsim call any module as `module(x) -> Tensor`, also if it takes a dict of inputs or returns `.logits`.
+"""Let fedsim call any module as `module(x) -> Tensor`, also if it takes a dict of inputs or returns several tensors.
 
 Hooks do the conversion instead of a wrapper, so that the module keeps its class and its parameter names. They leave
 other calls alone, such as `module(**batch, labels=y).loss` in a custom training loop.
@@ -7,7 +7,9 @@ other calls alone, such as `module(**batch, labels=y).loss` in a custom training
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,14 +21,14 @@ from fedsim.core.model_input_fields import ATTENTION_MASK, InputFields
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 """The positional and keyword arguments of a call."""
+_KEEPS_ALL_OUTPUTS = ContextVar("keeps_all_outputs", default=False)
 
 
-def add_input_output_hooks(module: nn.Module, fields: InputFields | None) -> None:
+def add_input_output_hooks(module: nn.Module, fields: InputFields | None, logits: LogitsHook | None = None) -> None:
     """Add hooks that let fedsim call a module with one input tensor and get one tensor of logits back.
 
-    This supports modules that take named inputs, such as `input_ids` and `attention_mask`, or that return an object
-    with `.logits`. `fields` describes how the named inputs are concatenated into one tensor. It is None if the module
-    takes a plain tensor.
+    `fields` describes how named inputs, such as `input_ids` and `attention_mask`, are concatenated into one tensor. It
+    is None if the module takes a plain tensor.
 
     Raises
     ------
@@ -42,7 +44,7 @@ def add_input_output_hooks(module: nn.Module, fields: InputFields | None) -> Non
             _UnpackDictInputsHook(fields, _find_forward_keyword_names(original, fields)), with_kwargs=True
         )
     if type(original) is nn.Sequential or not type(original).__module__.startswith("torch."):
-        module.register_forward_hook(_extract_logits, with_kwargs=True)
+        module.register_forward_hook(logits or LogitsHook(), with_kwargs=True)
 
 
 def unpack_dict_inputs(x: Tensor, fields: InputFields) -> dict[str, Tensor]:
@@ -117,9 +119,83 @@ def _find_forward_keyword_names(module: nn.Module, fields: InputFields) -> tuple
     )
 
 
-def _extract_logits(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> Any:
-    if isinstance(output, Tensor) or "labels" in kwargs:
+@dataclass(frozen=True)
+class LogitsHook:
+    """A forward hook that selects the logits from a tuple, a mapping or an object.
+
+    `key` is `model.logits`. Without it, the hook takes the entry `logits`, or else the only tensor that has `units`
+    outputs. If there is none, it leaves the output as it is, for `check_model_output` to explain.
+    """
+
+    key: int | str | None = None
+    units: int | None = None
+    input_shape: tuple[int, ...] | None = None
+    """None if the module takes named inputs."""
+
+    def __call__(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> Any:
+        if "labels" in kwargs:
+            return output
+        is_plain_call = self.input_shape is None or (len(args) == 1 and not kwargs)
+        if not isinstance(output, Tensor):
+            output = self.select(output) if is_plain_call and not _KEEPS_ALL_OUTPUTS.get() else _find_by_name(output)
+        # A bare `squeeze()` drops the first axis of a batch of one example.
+        is_squeezed = isinstance(output, Tensor) and output.shape == (self.units,) != (1,)
+        if (
+            is_squeezed
+            and self.input_shape
+            and is_plain_call
+            and getattr(args[0], "shape", ()) == (1, *self.input_shape)
+        ):
+            return output if _KEEPS_ALL_OUTPUTS.get() else output[None]
         return output
-    logits = output.get("logits") if isinstance(output, Mapping) else getattr(output, "logits", None)
+
+    def select(self, output: Any) -> Any:
+        """Return the logits in an output, or else the output itself."""
+        if self.key is not None:
+            return _find_by_name(output, self.key)
+        if (named := _find_by_name(output)) is not output:
+            return named
+        tensors = [*{id(entry): entry for entry in list_output_tensors(output).values()}.values()]
+        flat = [entry for entry in tensors if entry.ndim <= 2 and entry.shape[-1:] == (self.units,)]
+        if self.units == 1:
+            flat += [entry for entry in tensors if entry.ndim <= 1 and entry.shape != (1,)]
+        wide = [entry for entry in tensors if entry.ndim > 2 and self.units in (entry.shape[1], entry.shape[-1])]
+        fitting = flat or wide or tensors
+        return fitting[0].float() if len(fitting) == 1 else output
+
+
+def _find_by_name(output: Any, key: int | str = "logits") -> Any:
+    if isinstance(output, Mapping):
+        logits = output.get(key)
+    elif isinstance(key, str):
+        logits = getattr(output, key, None)
+    else:
+        logits = output[key] if isinstance(output, tuple | list) and -len(output) <= key < len(output) else None
     # A 16-bit pretrained model returns its own dtype. transformers also computes the loss in float32.
     return logits.float() if isinstance(logits, Tensor) else output
+
+
+def list_output_tensors(output: Any) -> dict[Any, Tensor]:
+    """Return the floating-point tensors of a tuple, a mapping or an object, by the keys that `model.logits` takes."""
+    if isinstance(output, tuple | list):
+        output = dict(enumerate(output))
+    entries = output if isinstance(output, Mapping) else getattr(output, "__dict__", {})
+    return {key: entry for key, entry in entries.items() if isinstance(entry, Tensor) and entry.is_floating_point()}
+
+
+def select_logits(module: nn.Module, output: Any) -> Any:
+    """Return what a call of a module gives if its `forward` returns `output`."""
+    hook = next((hook for hook in module._forward_hooks.values() if isinstance(hook, LogitsHook)), None)
+    if isinstance(output, Tensor):
+        return output
+    return _find_by_name(output) if hook is None else hook.select(output)
+
+
+@contextmanager
+def keeping_all_outputs(*, keeps: bool = True) -> Iterator[None]:
+    """Let modules return whole tuples and mappings inside the block, as a user's own training loop expects."""
+    before = _KEEPS_ALL_OUTPUTS.set(keeps)
+    try:
+        yield
+    finally:
+        _KEEPS_ALL_OUTPUTS.reset(before)

@@ -9,6 +9,7 @@ from torch.jit import ScriptModule
 
 from fedsim.core import ScenarioError
 from fedsim.models.config import Model
+from fedsim.models.modules.input_output_hooks import list_output_tensors
 from fedsim.models.modules.module_attribute_backup import BUILTIN_MODULE_ATTRIBUTES
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.reference import find_definition_file_and_line
@@ -35,7 +36,10 @@ def check_model_output(output: Any, model_name: str) -> Tensor:
     ScenarioError : the output is not a tensor, or contains NaN.
     """
     if not isinstance(output, Tensor):
-        raise ScenarioError(f"model: {model_name} returns {type(output).__name__} from its forward pass, not a tensor")
+        problem = f"model: {model_name} returns {type(output).__name__} from its forward pass, not a tensor"
+        if entries := [f"{key} {tuple(entry.shape)}" for key, entry in list_output_tensors(output).items()]:
+            problem += f"; return only the logits, or set model.logits to their key, one of: {', '.join(entries)}"
+        raise ScenarioError(problem)
     if output.isnan().any():
         raise ScenarioError(
             f"model: {model_name} returns NaN for the first examples, before any training; check the initial "
