@@ -12,7 +12,7 @@ Some buffers are not part of the model, and are reset to their initial values be
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 import torch
@@ -109,7 +109,15 @@ def evaluation_mode(parts: Sequence[nn.Module]) -> Iterator[None]:
     try:
         yield
     finally:
-        for module, training in before:
+        restore_modes(before)
+
+
+def restore_modes(modes: Iterable[tuple[nn.Module, bool]]) -> None:
+    """Switch each (module, training) with its own `train`, which may do more than set the flag. Parents come first."""
+    for module, training in modes:
+        if module.training != training:
+            module.train(training)
+            # An override may refuse a mode in which the module has been.
             module.training = training
 
 
@@ -126,7 +134,8 @@ class ModuleBuffers:
         )
         # PyTorch counts in-place writes in `_version`, which is cheaper to compare than a large table of values.
         self._others = [(layer, key, tensor, tensor.clone(), tensor._version) for layer, key, tensor in others]
-        self.size = sum(tensor.numel() for _, _, tensor, _ in self._stored)
+        self.sizes = {name: tensor.numel() for name, _, _, tensor in _find_model_buffers(module, mode)}
+        self.size = sum(self.sizes.values())
 
     @classmethod
     def from_module(cls, module: nn.Module, mode: str) -> ModuleBuffers | None:

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, fx, nn
 
 from fedsim.models.modules import fx_tracing, random_generators
+from fedsim.models.modules.buffers import restore_modes
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.flops import Flops, count_flops
 from fedsim.models.modules.restore_after_forward import add_noise_to_weights, are_tensors_equal
@@ -60,9 +61,7 @@ class FrozenBackbone:
 
     def prepare(self) -> bool:
         """Set the layers' modes as the module's own forward pass would. Return whether the backbone is unchanged."""
-        for layer, training in self.modes:
-            if layer.training != training:
-                layer.training = training
+        restore_modes(self.modes)
         return all(torch.equal(buffer, initial) for buffer, initial in self.buffers)
 
 
