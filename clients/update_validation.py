@@ -25,6 +25,7 @@ from fedsim.core import Failure
 from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.errors import ScenarioError
+from fedsim.core.messages import BATCH_OF_ONE_ADVICE
 from fedsim.data.lazy import ExampleError
 from fedsim.plugins.errors import PluginError, format_error, locate_error_in_user_code
 from fedsim.privacy.clipping import compute_norms
@@ -290,6 +291,8 @@ def _describe_client_failure(client: int, error: Exception) -> Failure:
     trace = "".join(traceback.format_exception(error)).strip()
     if isinstance(error, PluginError):
         return Failure(int(client), error.kind, f"{error}\n{error.details or trace}")
+    if "more than 1 value per channel" in str(error):
+        return Failure(int(client), "raised", f"{format_error(error)}; {BATCH_OF_ONE_ADVICE}\n{trace}")
     return Failure(
         int(client), "raised", f"{format_error(error)}\n{trace}" if locate_error_in_user_code(error) else trace
     )
