@@ -13,6 +13,10 @@ class NumericRules:
     """Join a run's lanes only where that changes no bit on this machine."""
     native: bool = True
     """Train and evaluate with the C library."""
+    extended_native: bool = True
+    """Give the library the layers and the tests of shapes that it learned after release 0.5."""
+    thorough_trials: bool = True
+    """Try a model on copies of a batch, also compare buffers and an evaluation, and detect batch statistics."""
     chunks_dp_sgd: bool = True
     """Clip the gradients of a batch's examples in chunks."""
     avoids_vmap: bool = True
@@ -39,7 +43,7 @@ class NumericRules:
 
 
 CURRENT_RULES = NumericRules()
-_RELEASE_0_5 = NumericRules(checks_joined_lanes=False)
+_RELEASE_0_5 = NumericRules(extended_native=False, thorough_trials=False, checks_joined_lanes=False)
 _RELEASE_0_4 = replace(_RELEASE_0_5, native=False, chunks_dp_sgd=False)
 KERNELS_OF_0_3 = replace(
     _RELEASE_0_4,

@@ -1,6 +1,7 @@
 """A table computes what its module computes, and a module that no table expresses is refused."""
 
 import copy
+import math
 import random
 
 import pytest
@@ -23,6 +24,7 @@ from tests.clients.fakes import ragged
 from tests.clients.test_own_modules import Written
 
 SHAPE = (3, 12, 14)
+OUTSIDE = nn.Conv2d(4, 4, 1)
 
 
 def run_layer(layer, x, *others):
@@ -145,6 +147,13 @@ class Clip(torch.autograd.Function):
         lambda net, x: torch.cat([x, functional.relu6(x), x], 1),
         lambda net, x: torch.concat((x.mean((2, 3)), torch.cat([x], dim=-3).flatten(1)), dim=-1).softmax(1),
         lambda net, x: x * x.mean((2, 3), True).sigmoid(),
+        lambda net, x: x * x.mean((2, 3)).view(*x.shape[:2], 1, 1).expand_as(x),
+        lambda net, x: x.mean((2, 3), True).squeeze(),
+        lambda net, x: x.relu() if x.dim() == 4 and x.shape[1:] == (4, 12, 14) and x.dtype == torch.float32 else x,
+        lambda net, x: x + x.tanh() if x.shape == x.tanh_().shape and len(x.size()) == x.ndim else x,
+        lambda net, x: x.view(-1, x.shape[1:].numel()).view(x.size(0), int(x.size(1) / 2), -1),
+        lambda net, x: torch.reshape(x, (x.size(0), net.same.weight.size(0), math.prod(x.size()[2:]))),
+        lambda net, x: nn.Sequential(nn.ReLU(), nn.Dropout(), nn.AvgPool2d(x.size(2) // 2))(x).flatten(x.ndim - 2),
         lambda net, x: torch.mul(x.mean((2, 3))[:, :, None, None], x),
     ],
 )
@@ -166,7 +175,15 @@ def test_functional_spellings(body):
         (lambda net, x: x * (x.shape[0] - 2), "batch size"),
         (lambda net, x: x.view(3, -1), "view"),
         (lambda net, x: x[:3], "getitem"),
-        (lambda net, x: x.mean((2, 3), True).squeeze(), "squeeze"),
+        (lambda net, x: x.squeeze(0), "squeeze"),
+        (lambda net, x: x if x.size(0) > 1 else x.relu(), "batch size"),
+        (lambda net, x: x.view(int(x.size(0)), -1), "batch size"),
+        (lambda net, x: [x for _ in range(x.shape[0])][-1], "batch size"),
+        (lambda net, x: x if x.sum() > 0 else x.relu(), "values"),
+        (lambda net, x: torch.stack([*x]), "loops"),
+        (lambda net, x: nn.Conv2d(4, 4, 1)(x), "own making"),
+        (lambda net, x: OUTSIDE(x), "not a submodule"),
+        (lambda net, x: x + x.mean((2, 3), True).expand_as(x), "add"),
         (lambda net, x: x.softmax(0), "softmax"),
         (lambda net, x: x + x.mean((2, 3), True), "add"),
         (lambda net, x: torch.add(x, x, alpha=2), "add"),
@@ -184,8 +201,10 @@ def test_functional_spellings(body):
 )
 def test_what_a_table_cannot_express_is_named(body, named):
     net = Net(body)
-    with pytest.raises(ops.UnsupportedError, match=named):
+    with pytest.raises(ops.UnsupportedError, match=named) as caught:
         trace_table(net, SHAPE)
+    # The other faults show only after the whole pass. The kernel's refusal then names the line of `forward`.
+    assert f" at {__file__}:" in str(caught.value) or named in ("Clip", "no_grad", "random", "branch", "kept", "seen")
     assert (net.seen, net.count, hasattr(net, "kept")) == ([], 0, False)
 
 

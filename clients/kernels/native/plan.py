@@ -10,6 +10,7 @@ from fedsim.clients.kernels.native.lowering import Program, lower
 from fedsim.clients.kernels.native.statistics import Statistics
 from fedsim.clients.kernels.tracing.table import Shape
 from fedsim.clients.kernels.tracing.tracer import trace_table
+from fedsim.core.numeric_rules import CURRENT_RULES, NumericRules
 from fedsim.models.modules.building import list_trainable_parameters
 
 
@@ -22,8 +23,10 @@ class NativePlan:
     needs_two_examples: bool
 
 
-def lower_module(module: nn.Module, input_shape: Shape, *, needs_two_examples: bool = False) -> Program:
+def lower_module(
+    module: nn.Module, input_shape: Shape, *, needs_two_examples: bool = False, rules: NumericRules = CURRENT_RULES
+) -> Program:
     """Return the program of a module in its current mode, or raise UnsupportedError."""
-    table = trace_table(module, input_shape)
+    table = trace_table(module, input_shape, rules=rules)
     weights = list_trainable_parameters(module)
     return lower(table, weights, Statistics(module, table), needs_two_examples=needs_two_examples)

@@ -44,7 +44,7 @@ def plan_training(
         raise UnsupportedError(f"it trains one client at a time, and client.lane is {work.lane}")
     if frozen := [name for name, weight in module.named_parameters() if not weight.requires_grad]:
         raise UnsupportedError(f"the parameter {frozen[0]} is frozen")
-    program = lower_module(module, shape, needs_two_examples=needs_two_examples)
+    program = lower_module(module, shape, needs_two_examples=needs_two_examples, rules=work.rules)
     used = {index for node in program.nodes for index in (node.weight, node.bias)}
     if unused := [name for index, (name, _) in enumerate(module.named_parameters()) if index not in used]:
         raise UnsupportedError(f"the forward pass does not use the parameter {unused[0]}")

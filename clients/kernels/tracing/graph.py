@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from copy import copy
+from functools import cached_property
 from typing import Any
 
+import torch
 from torch import Tensor, fx, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from fedsim.clients.kernels.tracing.proxies import Proxy, ShapedProxy, locate, refuse
 from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.models.modules import input_output_hooks, random_generators
 from fedsim.models.modules.fx_tracing import SingleThreadTracer, trace
@@ -18,15 +21,21 @@ from fedsim.models.modules.trial_run import TRIAL_SEED
 _HOOKS = "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
 
 
-def record_graph(module: nn.Module, *, fills_defaults: bool) -> fx.Graph:
+def record_graph(module: nn.Module, *, fills_defaults: bool, run: Callable[[fx.Node], Any] | None = None) -> fx.Graph:
     """Return the graph of a forward pass, or raise an error. This seeds the global generators.
 
-    A node's `meta["borders"]` lists the (name, node) of each submodule's input or output that is passed next.
+    `run` computes one node after the other on a trial batch. With it, `forward` sees its tensors' shapes. A node's
+    `meta` has these entries:
+
+    - `place`: the user's line, as `locate` gives it.
+    - `borders`: the (name, node) of each submodule's input or output that is passed next.
+    - `layer`, with `run`: the called layer, with the options that it had then.
     """
     _refuse_hooks(module)
     random_generators.seed_global_generators(TRIAL_SEED)
+    tracer = _Tracer(fills_defaults=fills_defaults) if run is None else _ShapedTracer(run)
     with _RefuseRealTensors(module.buffers()):
-        graph = trace(module, records_len=True, tracer=_Tracer(fills_defaults=fills_defaults))
+        graph = trace(module, records_len=True, tracer=tracer)
     # The graph would hold the outcome of a draw as a constant.
     if random_generators.has_used_randomness_since_seeding(TRIAL_SEED):
         raise UnsupportedError("forward draws random numbers outside dropout")
@@ -38,7 +47,7 @@ def _refuse_hooks(module: nn.Module) -> None:
         raise UnsupportedError("a hook is registered for all modules")
     for name, part in module.named_modules():
         hooks = [hook for kind in _HOOKS for hook in getattr(part, kind).values()]
-        # fedsim's own hooks, which adapt dict inputs and outputs, leave a tensor unchanged.
+        # fedsim's own hooks only unpack the input and select the logits.
         if any(getattr(hook, "__module__", None) != input_output_hooks.__name__ for hook in hooks):
             raise UnsupportedError(f"{name or 'the model'} ({type(part).__name__}) has a hook")
     for name, weight in module.named_parameters():
@@ -66,26 +75,9 @@ class _RefuseRealTensors(TorchFunctionMode):
         for value in (*args, *(kwargs or {}).values()):
             items = value if isinstance(value, list | tuple) else [value]
             if any(isinstance(item, Tensor) and id(item) not in allowed for item in items):
-                raise UnsupportedError(f"{func.__name__} uses a buffer or a constant tensor outside a layer")
+                operation = "" if func.__name__ == "__get__" else f", in {func.__name__}"
+                refuse(f"uses a buffer or a tensor of its own making outside a layer{operation}")
         return func(*args, **(kwargs or {}))
-
-
-def _record(function: Callable[[Any, Any], Any]) -> Callable[[fx.Proxy, Any], fx.Proxy]:
-    return lambda proxy, other: proxy.tracer.create_proxy("call_function", function, (proxy, other), {})
-
-
-class _Proxy(fx.Proxy):
-    """torch.fx's own proxy records `a += b` as `a + b`, and ignores `a.data = b`."""
-
-    __iadd__ = _record(operator.iadd)
-    __isub__ = _record(operator.isub)
-    __imul__ = _record(operator.imul)
-    __itruediv__ = _record(operator.itruediv)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        if hasattr(Tensor, name):
-            raise UnsupportedError(f"forward assigns to a tensor's `{name}`")
-        super().__setattr__(name, value)
 
 
 class _Tracer(SingleThreadTracer):
@@ -94,7 +86,12 @@ class _Tracer(SingleThreadTracer):
         self._fills_defaults = fills_defaults
 
     def proxy(self, node: fx.Node) -> fx.Proxy:
-        return _Proxy(node, self)
+        return Proxy(node, self)
+
+    def create_node(self, *args: Any, **kwargs: Any) -> fx.Node:
+        node = super().create_node(*args, **kwargs)
+        node.meta["place"] = locate()
+        return node
 
     def create_args_for_root(self, root_fn: Any, is_module: bool, concrete_args: Any = None) -> Any:
         if self._fills_defaults:
@@ -115,3 +112,62 @@ class _Tracer(SingleThreadTracer):
         node = value.node if isinstance(value, fx.Proxy) else None
         last = next(iter(reversed(self.graph.nodes)))
         last.meta.setdefault("borders", []).append((self.path_of_module(part), node))
+
+
+class _ShapedTracer(_Tracer):
+    """Runs the graph so far whenever `forward` asks for a shape."""
+
+    def __init__(self, run: Callable[[fx.Node], Any]) -> None:
+        super().__init__(fills_defaults=True)
+        self._run = run
+        self._results: dict[fx.Node, Any] = {}
+        self._is_running = False
+
+    def proxy(self, node: fx.Node) -> fx.Proxy:
+        return ShapedProxy(node, self)
+
+    @cached_property
+    def batch_size(self) -> fx.Proxy:
+        return self.create_proxy("call_method", "size", (self.proxy(next(iter(self.graph.nodes))), 0), {})
+
+    def evaluate(self, node: fx.Node) -> Any:
+        """Return a node's result on the trial batch."""
+        if node not in self._results:
+            self._is_running = True
+            try:
+                with torch._C.DisableTorchFunction(), random_generators.restoring_generators():
+                    for waiting in [*self.graph.nodes][len(self._results) :]:
+                        self._results[waiting] = self._run(waiting)
+            finally:
+                self._is_running = False
+        return self._results[node]
+
+    def is_own_thread(self) -> bool:
+        return super().is_own_thread() and not self._is_running
+
+    def getattr(self, attr: str, attr_val: Any, parameter_proxy_cache: dict[str, Any]) -> Any:
+        return attr_val if self._is_running else super().getattr(attr, attr_val, parameter_proxy_cache)
+
+    def call_module(
+        self, m: nn.Module, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        if not self.is_own_thread():
+            return forward(*args, **kwargs)
+        is_leaf = self.is_leaf_module(m, "")
+        if m in (self.submodule_paths or {}):
+            output = super().call_module(m, forward, args, kwargs)
+        elif [*m.parameters(), *m.buffers()]:
+            refuse(f"calls a {type(m).__name__} that has tensors, but is not a submodule of the model")
+        else:
+            _refuse_hooks(m)
+            output = self.create_proxy("call_module", "", args, kwargs) if is_leaf else forward(*args, **kwargs)
+        if is_leaf:
+            output.node.meta["layer"] = _copy_options(m)
+        return output
+
+
+def _copy_options(layer: nn.Module) -> nn.Module:
+    """Return a layer with the same tensors, which later changes to its attributes do not reach."""
+    copied = object.__new__(type(layer))
+    vars(copied).update({name: copy(value) if type(value) is dict else value for name, value in vars(layer).items()})
+    return copied

@@ -236,8 +236,9 @@ def _read_flatten(call: Call, x: Tensor, y: Tensor) -> Operations:
 
 @_reads(torch.squeeze, "squeeze")
 def _read_squeeze(call: Call, x: Tensor, y: Tensor) -> Operations:
-    # A batch of one example would lose its first axis.
-    return None if 0 in _read_axes(call, x) or 0 in call.args else [ops.Reshape()]
+    # Without arguments, it also drops the first axis of a batch of one example, which no user means.
+    is_bare = not call.args and not call.kwargs
+    return [ops.Reshape()] if is_bare or not (0 in _read_axes(call, x) or 0 in call.args) else None
 
 
 @_reads(*_SOFTMAXES, nn.LogSoftmax, functional.log_softmax, torch.log_softmax, "log_softmax")
