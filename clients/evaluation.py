@@ -6,6 +6,7 @@ process can run a chunk. The results are combined in order, so they do not depen
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from copy import copy
@@ -26,16 +27,18 @@ from fedsim.clients.evaluation_batch_size import (
     NATIVE_BATCH_SIZE,
     choose_batch_size,
     measure_memory_per_example,
+    mixes_examples,
 )
 from fedsim.clients.feature_cache import CachedForward, find_cacheable_backbone
 from fedsim.clients.kernels.convnets.convolution import choose_evaluation_forward_fn
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, copy_to_tensor
+from fedsim.clients.kernels.factory import TRIAL_EXAMPLES
 from fedsim.clients.kernels.kernel_selection import has_convolutions
 from fedsim.clients.kernels.native.evaluation import NativeForward
 from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.personal.stacked_prediction import compute_stacked_logits, predicts_as_plain_mlp
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
-from fedsim.clients.training import TRIAL_EXAMPLES, Trainer
+from fedsim.clients.training import Trainer
 from fedsim.core import ClientData, Examples, FedsimError, LocalTrainingConfig, ScenarioError, TargetSpec, rng
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.contracts import Ids, Parameters, Vector
@@ -50,6 +53,7 @@ from fedsim.models.modules.buffers import ModuleBuffers
 from fedsim.models.modules.building import build_model, build_parameter_layout, list_trainable_parameters
 from fedsim.models.modules.model_output_check import check_model_output, format_model_name, reject_stateful_loss
 from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
+from fedsim.models.normalized_network import NormalizedNetwork
 from fedsim.plugins.errors import locate_error_in_user_code, wrap_user_error
 from fedsim.plugins.randomness import rejecting_unseeded_generators
 from fedsim.system.process_resources import release_freed_memory
@@ -59,6 +63,8 @@ from fedsim.task.metric import BatchStatistics
 from fedsim.task.metrics.accuracy import Accuracy
 from fedsim.task.output_check import compute_checked_losses, require_fitting_metrics, require_independent_examples
 from fedsim.task.scoring import Scorer
+
+log = logging.getLogger(__name__)
 
 LARGE_BATCH_BYTES = 16 << 20
 """After a batch of this size, evaluation returns the freed memory to the system."""
@@ -171,7 +177,7 @@ class Evaluator:
         if kernel == "native":
             # A module may use other layers in eval mode than in training.
             with suppress(UnsupportedError):
-                self._forward = NativeForward(self._module, self.data.input_shape)
+                self._forward = NativeForward(self._module, self.data.input_shape, self._rules)
         self._kernel = kernel
 
     @cached_property
@@ -206,12 +212,24 @@ class Evaluator:
             return choose_batch_size(estimate_activation_bytes_per_example(self._module, row), self._sized_for)
         example_bytes = measure_memory_per_example(self._module, x)
         size = choose_batch_size(example_bytes, self._sized_for)
+        if self._uses_batch_statistics():
+            log.warning(
+                "model: %s uses the statistics of the batch in evaluation, so the test metrics depend on the order of "
+                "the test set and on evaluate.batch_size, which is %d; set that key to choose the size yourself",
+                self._name,
+                size,
+            )
+            return size
         is_native = self._kernel == "native"
         is_convolutional = self._kernel in TUNED_KERNELS or (is_native and has_convolutions(self._module))
         if is_native and not is_convolutional and NATIVE_BATCH_SIZE * example_bytes <= 2 * LARGE_BATCH_BYTES:
             return NATIVE_BATCH_SIZE
         is_tuned = is_convolutional and self._rules.tuned_evaluation and self._sized_for == "cpu"
         return min(size, CONVOLUTION_BATCH_SIZE) if is_tuned else size
+
+    def _uses_batch_statistics(self) -> bool:
+        is_tried = self._config.is_custom_module and not isinstance(self._config, NormalizedNetwork)
+        return is_tried and self._rules.thorough_trials and mixes_examples(self._module, self._read_trial_batch())
 
     def check_model_and_loss(self) -> None:
         """Check on two test examples that the loss and the metrics can compare the model's outputs with the targets.

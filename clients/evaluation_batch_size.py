@@ -13,7 +13,9 @@ from torch import Tensor, nn
 
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
-from fedsim.models.modules.restore_after_forward import restoring_module_tensors
+from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.models.modules.restore_after_forward import add_noise_to_weights, restoring_module_tensors
+from fedsim.models.modules.trial_run import TRIAL_SEED, trial_run
 
 DEFAULT_BATCH_SIZE = 512
 MAX_DEFAULT_BATCH_BYTES = 512 << 20
@@ -49,3 +51,21 @@ def measure_memory_per_example(module: nn.Module, x: Tensor) -> int:
             with suppress(Exception):
                 nbytes = max(nbytes, estimate_activation_bytes_per_example(module, torch.ones_like(x)))
     return nbytes
+
+
+def mixes_examples(module: nn.Module, x: Tensor) -> bool:
+    """Whether the output for the first example of the batch `x` depends on the others, beyond rounding."""
+    # The test set may begin with equal examples.
+    others = 2 * x[1:] + 1 if x.is_floating_point() else x[:1].expand_as(x[1:])
+    outputs = []
+    with torch.no_grad(), trial_run(module, x.device):
+        add_noise_to_weights(list_trainable_parameters(module))
+        for batch in x.clone(), torch.cat([x[:1], others]):
+            random_generators.seed_global_generators(TRIAL_SEED, x.device)
+            # A model may reject made-up inputs.
+            with suppress(Exception):
+                outputs.append(module(batch)[0].float())
+    # Trimmed padding changes the length of an output.
+    if len(outputs) < 2 or outputs[0].shape != outputs[1].shape:
+        return False
+    return bool((outputs[0] - outputs[1]).norm() > 1e-3 * outputs[0].norm())

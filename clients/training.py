@@ -1,4 +1,4 @@
-"""Run the clients' local training: build the model, and choose how to train it and how many clients at a time."""
+"""Run the clients' local training: build the model, and train groups of clients with a kernel."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
-from functools import cached_property, partial
-from math import prod
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -20,39 +19,20 @@ from fedsim.clients.custom.flat_vector_module import FlatVectorModule
 from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomTrainingInputs, UserTrainingCodeKernel
 from fedsim.clients.device_arrays import view_tensor_as_array
 from fedsim.clients.kernels import Kernel, LaneResult
-from fedsim.clients.kernels.cached_features import CachedFeaturesKernel, ClientFeatures, find_client_features
-from fedsim.clients.kernels.convnets.convolution import (
-    ConvnetTrainingStepper,
-    ConvolutionKernel,
-    OptimizedConvSequentialKernel,
-)
-from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult, check_custom_model
 from fedsim.clients.kernels.data_loading import (
     ExampleSource,
     copy_to_tensor,
     create_example_source,
     may_apply_random_transforms,
 )
+from fedsim.clients.kernels.factory import KernelFactory
 from fedsim.clients.kernels.kernel_selection import (
-    KernelChoice,
-    choose_convolution_kernel,
-    choose_kernel,
     count_clients_fitting_in_memory,
 )
 from fedsim.clients.kernels.lanes.batching import ClientsToLanesSplitter
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
-from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper
-from fedsim.clients.kernels.lanes.stateful import StatefulLaneKernel, StatefulLaneModel, StatefulStepper
-from fedsim.clients.kernels.lanes.stateful_check import choose_stateful_lanes
-from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
-from fedsim.clients.kernels.native import library, selection
-from fedsim.clients.kernels.native.kernel import NativeKernel
-from fedsim.clients.kernels.quadratic import QuadraticHookRunner, QuadraticKernel, QuadraticLoss
-from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
-from fedsim.clients.kernels.sequential import SequentialKernel
-from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
+from fedsim.clients.kernels.quadratic import QuadraticKernel
 from fedsim.clients.kernels.step_hooks.models import compute_features
-from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.lane_orders import LaneOrder, TrainedLanes
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.core import (
@@ -83,15 +63,12 @@ from fedsim.models.modules.gradient_checkpointing import enable_gradient_checkpo
 from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
 from fedsim.models.modules.tied_weights import move_module_to_device
 from fedsim.models.modules.trial_run import trial_run
-from fedsim.models.normalized_network import NormalizedNetwork
 from fedsim.privacy.clipping import clip_update_norms
 from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error
 from fedsim.task import Loss, choose_default_loss
 
 _GROUP_BYTES = 1 << 22
 """If clients train one at a time, the total size of the updates that are collected before they are summed."""
-TRIAL_EXAMPLES = 4
-"""The number of examples on which a custom model or loss is tested before training."""
 
 
 def check_update_clipping(bound: float | None, layout: Layout) -> None:
@@ -186,23 +163,22 @@ class Trainer:
                 shared_frozen=base,
             )
             self._module_buffers = self._loaded.module_buffers if any(True for _ in module.buffers()) else None
-        self._module_check: CustomModelCheckResult | None = None
-        self.features: ClientFeatures | None = None
-        """The features of a frozen backbone, if clients train on them."""
-        self.library_problem: str | None = None
-        """Why this process lacks the native library, if only that keeps it from training."""
+        self._factory = factory = KernelFactory(
+            config, work, data, seed, self._device, module, self.layout, self._loss, self._module_buffers
+        )
         if custom_work is not None and self._loaded is not None:
-            selection.refuse_if_required(
-                work, f"client.{'work' if work.app is None else 'app'} trains with its own code"
-            )
-            self.kernel_choice = KernelChoice(UserTrainingCodeKernel.name, 1, custom_work.describe())
+            self.kernel_choice = factory.choose_custom(custom_work.describe())
+            training = custom_work.open(self._loaded, data, work, seed)
             self._kernel: Kernel = UserTrainingCodeKernel(
-                custom_work.open(self._loaded, data, work, seed), self._create_hook_runner(data, work)
+                training, factory.create_hook_runner(data, work, self._device)
             )
         else:
-            self.kernel_choice = self._select_kernel()
-            self._look_for_frozen_backbone()
-            self._kernel = self._build_kernel(self.kernel_choice, data, work)
+            self.kernel_choice = factory.choose()
+            self._kernel = factory.build(self.kernel_choice, data, work)
+        self.features = factory.features
+        """The features of a frozen backbone, if clients train on them."""
+        self.library_problem = factory.library_problem
+        """Why this process lacks the native library, if only that keeps it from training."""
         # The sequential kernel's results do not depend on the number of clients per call, so only memory limits it.
         fitting = count_clients_fitting_in_memory(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only))
         self.clients_per_call = fitting if self.kernel_choice.is_sequential else self.kernel_choice.lane_size
@@ -238,142 +214,6 @@ class Trainer:
         rows = self._data.rows(np.array([self._counts.argmax()]), np.zeros((1, 2), np.int64))
         return torch.tensor(rows.x[0], device=next(module.parameters()).device)
 
-    def _select_kernel(self) -> KernelChoice:
-        """Choose how to run local training. A custom model or loss is first tested on a few examples."""
-        config, module, loss, shape, sample = self._config, self.module, self._loss, self._data.input_shape, None
-        if config.training_kernel_name == "sequential" and not loss.is_custom:
-            # The tests would cost several training steps of a large model, on every host.
-            self._module_check = CustomModelCheckResult("sequential", "the model is pretrained")
-        elif config.is_custom_module or loss.is_custom:
-            sample = self._get_batch_for_model_check()
-            self._module_check = check_custom_model(config, module, *sample, loss, self._outputs, rules=self.work.rules)
-        device = str(self._device)
-        choice = choose_kernel(
-            config, self.work, module, shape, device, loss, tokens=self._tokens, module_check=self._module_check
-        )
-        if selection.prefers_native(self.work, module, to_lanes=not choice.is_sequential):
-            try:
-                return self._select_native_kernel(sample)
-            except UnsupportedError as error:
-                selection.refuse_if_required(self.work, str(error))
-        if self._device.type == "cpu" and not self._tokens:
-            choice = choose_convolution_kernel(choice, self.work, module, shape, loss)
-        if sample is None or choice.kernel == "quadratic":
-            return choice
-        # In a very deep network, PyTorch's own rounding exceeds the check's tolerance. The tests cover these models.
-        is_standard = isinstance(config, NormalizedNetwork) and not loss.is_custom
-        if is_standard and self._device.type == "cpu" and self.work.rules.extended_convnets:
-            return choice
-        if self._device.type == "cuda" and self._module_check is not None and self._module_check.is_stateful:
-            choice = choose_stateful_lanes(choice, config, self.work, module, loss, *sample)
-        return KernelCorrectnessCheck(
-            module, loss, self._module_buffers, *sample, self._seed, self._build_kernel
-        ).verify_kernel_or_choose_slower(choice)
-
-    def _select_native_kernel(self, sample: tuple[torch.Tensor, torch.Tensor] | None) -> KernelChoice:
-        module, loss, check = self.module, self._loss, self._module_check
-        if self._device.type != "cpu":
-            raise UnsupportedError(f"it runs on a CPU, and the device is {self._device}")
-        if self._tokens:
-            raise UnsupportedError(selection.describe_integer_input(module))
-        if self._config.training_kernel_name in ("quadratic", "sequential"):
-            raise UnsupportedError(f"the library has no layers for the model {self._config.name}")
-        y = None if sample is None else sample[1]
-        needs_two = check is not None and bool(check.running_stats_layers)
-        plan = selection.plan_training(self.work, module, self._data.input_shape, loss, y, needs_two_examples=needs_two)
-        self.library_problem = library.find_library_problem()
-        if self.library_problem is not None:
-            raise UnsupportedError(self.library_problem)
-        choice = KernelChoice("native", 1, f"version {library.VERSION} of the C library", native=plan)
-        if sample is not None and not isinstance(self._config, NormalizedNetwork):
-            trial = KernelCorrectnessCheck(module, loss, self._module_buffers, *sample, self._seed, self._build_kernel)
-            if (mismatch := trial.find_mismatch_with_pytorch(choice)) is not None:
-                raise UnsupportedError(mismatch)
-        return choice
-
-    def _look_for_frozen_backbone(self) -> None:
-        choice = self.kernel_choice
-        self.features = find_client_features(
-            self._config, self.module, self._data, self.work, choice, lambda: self._get_batch_for_model_check()[0]
-        )
-        if self.features is not None:
-            kernel = "sequential" if choice.tuning is None else choice.kernel
-            reason = f"{prod(self.features.backbone.feature_shape)} cached features of a frozen backbone per example"
-            self.kernel_choice = KernelChoice(kernel, 1, reason, choice.uses_backward, tuning=choice.tuning)
-
-    def _get_batch_for_model_check(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return a few examples of the client with the most data, on which a custom model or loss can be tested."""
-        client = int(np.argmax(self._counts))
-        # Repeat examples if the client has too few.
-        positions = np.arange(TRIAL_EXAMPLES) % max(1, int(self._counts[client]))
-        examples = create_example_source(self._data, self._device).gather_examples(np.array([client]), positions[None])
-        return examples[0][0], examples[1][0]
-
-    def _build_kernel(self, choice: KernelChoice, data: ClientData, work: LocalTrainingConfig) -> Kernel:
-        """Build the chosen implementation of local training (the kernel) for some data and training settings."""
-        runner = self._create_hook_runner(data, work)
-        if isinstance(data, QuadraticData):
-            return QuadraticKernel(data, work, self._seed, runner)
-        if choice.native is not None:
-            return NativeKernel(choice.native, runner, self._module_buffers)
-        module, module_check = self.module, self._module_check
-        common = (self.layout, data, work, self._seed, self._device)
-        norm_layers, unused = (
-            ((), frozenset[int]())
-            if module_check is None
-            else (module_check.running_stats_layers, module_check.unused_parameters)
-        )
-        if choice.layers is not None:
-            model = StatefulLaneModel(module, self._loss, choice.layers, needs_two_examples=bool(norm_layers))
-            lanes = LaneKernel(StatefulStepper(model), *common)
-            sequential = self._build_kernel(KernelChoice("sequential", 1, choice.reason), data, work)
-            return StatefulLaneKernel(model, lanes, sequential, self._module_buffers, choice.min_batched_clients)
-        if choice.chain is not None and not choice.is_sequential:
-            return LaneKernel(ConvnetTrainingStepper(choice.chain), *common, runner)
-        if choice.chain is not None:
-            return ConvolutionKernel(
-                choice.chain,
-                module,
-                self._loss,
-                *common,
-                module_buffers=self._module_buffers,
-                is_custom=module_check is not None,
-                running_stats_layers=norm_layers,
-                hook_runner=runner,
-            )
-        if choice.is_sequential:
-            kind = SequentialKernel if choice.tuning is None else partial(OptimizedConvSequentialKernel, choice.tuning)
-            options: dict[str, Any] = {
-                "module_buffers": self._module_buffers,
-                "is_custom": module_check is not None,
-                "running_stats_layers": norm_layers,
-                "uses_backward": choice.uses_backward,
-            }
-            whole = kind(module, self._loss, *common, **options, hook_runner=runner)
-            if self.features is None:
-                return whole
-            return CachedFeaturesKernel(self.features, whole, self._loss, *common, **options)
-        if choice.kernel == "dense" and module_check is not None and module_check.dense_stepper is not None:
-            return LaneKernel(module_check.dense_stepper, *common, runner)
-        if choice.kernel == "stack":
-            loss = None if module_check is None else module_check.stack_loss
-            return LaneKernel(MlpTrainingStepper(self.layout, loss or self._loss), *common, runner)
-        stepper = VmapTrainingStepper(module.to(self._device), self._loss, unused, choice.min_batched_clients)
-        return LaneKernel(stepper, *common, runner)
-
-    def _create_hook_runner(self, data: ClientData, work: LocalTrainingConfig) -> StepHookRunner:
-        if isinstance(data, QuadraticData):
-            # The quadratic kernel computes on the CPU.
-            device = self._device if self.kernel_choice.kernel == UserTrainingCodeKernel.name else torch.device("cpu")
-            return QuadraticHookRunner(self.module, QuadraticLoss(), self.layout, data, work, self._seed, device)
-        check = self._module_check
-        return StepHookRunner(
-            *(self.module, self._loss, self.layout, data, work, self._seed, self._device),
-            is_custom=check is not None,
-            can_vmap=work.memory_saving_option is None and (check is None or check.kernel != "sequential"),
-            unused=frozenset() if check is None else check.unused_parameters,
-        )
-
     @property
     def kernel(self) -> Kernel:
         """The implementation of local training that this trainer has chosen for the model."""
@@ -384,7 +224,7 @@ class Trainer:
         assert not isinstance(self._kernel, UserTrainingCodeKernel), "custom training takes its own steps"
         other = copy(self)
         other.work, other._seed, other.lane_splitter = work, seed, None
-        other._kernel = other._build_kernel(self.kernel_choice, self._data, work)
+        other._kernel = replace(self._factory, seed=seed).build(self.kernel_choice, self._data, work)
         return other
 
     def describe(self) -> str:

@@ -11,6 +11,7 @@ training the clients one at a time only under these conditions:
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import torch
@@ -86,7 +87,7 @@ def check_custom_model(
 ) -> CustomModelCheckResult:
     """Test a custom model on the batch (x, y), and return the fastest implementation of local training that suits it.
 
-    The module's tensors are unchanged afterward.
+    The module's tensors and the batch are unchanged afterward.
 
     Raises
     ------
@@ -95,13 +96,15 @@ def check_custom_model(
     """
     buffers = ModuleBuffers(module, config.buffer_mode)
     before, model_name, frozen_hashes = buffers.read(), format_model_name(config, module), hash_frozen_tensors(module)
+    # A model may change its input in place. In earlier releases, the changed batch took part in the choice of a kernel.
+    read: Callable[[], Tensor] = x.clone if rules.thorough_trials else lambda: x
     unbatchable = _explain_why_model_cannot_batch(module)
     if x.is_cuda and any(weight.dtype == torch.bfloat16 for weight in module.parameters()):
         warn_if_bfloat16_is_emulated()
     with random_generators.restoring_generators(x.device), restoring_module_tensors(module), without_tf32(x):
         random_generators.seed_global_generators(_TRIAL_SEED, x.device)
         versions = _read_parameter_version_counters(module)
-        output = _compute_and_check_model_output(model_name, module, x, y, loss, outputs)
+        output = _compute_and_check_model_output(model_name, module, read(), y, loss, outputs)
         is_random, changed_buffers = (
             random_generators.has_used_randomness_since_seeding(_TRIAL_SEED, x.device),
             buffers.find_changed_buffers(before),
@@ -124,12 +127,12 @@ def check_custom_model(
                 f"model: {model_name} writes into {' and '.join(written)}, and other worker processes would not see "
                 "the change; store such state in a buffer (register_buffer), and update the buffer without `.data`"
             )
-        _reject_changing_model_attributes(model_name, module, x, y, loss)
+        _reject_changing_model_attributes(model_name, module, read(), y, loss)
         buffers.load(before)
         is_stateful = not (edited or unbatchable or loss.couples_examples)
         if changed_buffers:
             norm_layers = tuple(find_norm_layers_with_running_stats(module))
-            norm_layers = () if not norm_layers or _can_train_on_one_example(module, x) else norm_layers
+            norm_layers = () if not norm_layers or _can_train_on_one_example(module, read()) else norm_layers
             reason = f"its buffers change during training ({', '.join(changed_buffers[:3])})"
             return CustomModelCheckResult("sequential", reason, norm_layers, is_stateful=is_stateful)
         if is_random:
@@ -147,12 +150,12 @@ def check_custom_model(
             return CustomModelCheckResult("stack")
         for log_softmax in (False, True) if rules.avoids_vmap else ():
             is_mlp = is_plain_mlp(module, x, log_softmax=log_softmax)
-            if is_mlp and is_cross_entropy(loss, module(x), y, of_log_softmax=log_softmax):
+            if is_mlp and is_cross_entropy(loss, module(read()), y, of_log_softmax=log_softmax):
                 return CustomModelCheckResult("stack", stack_loss=CrossEntropy())
         with warnings.catch_warnings():
             # PyTorch warns that vmap is slow for an LSTM, which is why `lane: auto` does not use it.
             warnings.filterwarnings("ignore", "There is a performance drop.*mkldnn_rnn_layer")
-            result = _check_vmap_gradients(module, x, y, loss)
+            result = _check_vmap_gradients(module, read, y, loss)
         if result.kernel != "vmap" or result.unused_parameters or not rules.avoids_vmap or x.is_cuda:
             return result
         return replace(result, dense_stepper=trace_dense_network(module, loss, x, y))
@@ -267,11 +270,14 @@ def _can_train_on_one_example(module: nn.Module, x: Tensor) -> bool:
     return True
 
 
-def _check_vmap_gradients(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> CustomModelCheckResult:
+def _check_vmap_gradients(
+    module: nn.Module, read: Callable[[], Tensor], y: Tensor, loss: Loss
+) -> CustomModelCheckResult:
     """Test whether `torch.func.vmap` gives a custom model the same gradients as autograd, for two trial clients.
 
     If so, the result selects batched training with `vmap`. Otherwise, it selects training one client at a time.
     """
+    x = read()
     # The second client's batch is padded, which reveals a model whose examples affect each other.
     weights, short = list_trainable_parameters(module), max(1, len(x) // 2)
     try:
@@ -286,7 +292,7 @@ def _check_vmap_gradients(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -
         unused = []
         for client, count in enumerate((len(x), short)):
             separate = torch.autograd.grad(
-                loss.compute_batch_mean(module(x[:count]), y[:count]), weights, allow_unused=True
+                loss.compute_batch_mean(module(read()[:count]), y[:count]), weights, allow_unused=True
             )
             unused.append(frozenset(k for k, gradient in enumerate(separate) if gradient is None))
             for name, gradient in zip(stacked, separate, strict=True):

@@ -1,5 +1,6 @@
 """Before training, check that the chosen fast implementation (kernel) agrees with a plain `torch.optim` loop.
 
+It must give the same update, the same buffers and, if it is the native kernel, the same evaluation.
 If it does not, a slower kernel is used. The check runs for custom models and custom losses. It trains on one batch of
 real examples with SGD and weight decay, regardless of the scenario's optimizer. The kernels differ only in how they
 call the module, and Adam would magnify the rounding errors of gradients near zero.
@@ -11,6 +12,7 @@ import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from math import isfinite
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -20,14 +22,18 @@ from torch.optim.sgd import sgd
 from fedsim.clients.kernels.base import Kernel
 from fedsim.clients.kernels.custom_model_check import summarize_error
 from fedsim.clients.kernels.kernel_selection import KernelChoice
+from fedsim.clients.kernels.native.evaluation import NativeForward
 from fedsim.clients.kernels.sequential import derive_step_seed
+from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.reproducible_numerics import without_tf32
 from fedsim.core import ClientData, LocalTrainingConfig
+from fedsim.core.numeric_rules import CURRENT_RULES, NumericRules
 from fedsim.data import Partitioned
 from fedsim.models.modules import random_generators
-from fedsim.models.modules.buffers import ModuleBuffers
+from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.restore_after_forward import add_noise_to_weights, restoring_module_tensors
+from fedsim.models.modules.trial_run import trial_run
 from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
 
@@ -40,10 +46,16 @@ _DECAY_PER_STEP = 0.002
 """The fraction by which weight decay shrinks the weights in each step."""
 _TOLERANCE = 1e-2
 """The relative error that is allowed in each tensor's update. Rounding can flip a ReLU, so this is not tight."""
+_OUTPUT_TOLERANCE = 1e-3
 _NUDGE = 1e-4
 """A relative change of the input that outweighs the rounding of Winograd's algorithm in all layers together."""
 _ROUNDING = 1e-5
 """The absolute error that is allowed, as a fraction of the norms of the tensor and of the whole update."""
+
+
+class _Result(NamedTuple):
+    update: Tensor
+    buffers: Tensor
 
 
 @dataclass(frozen=True)
@@ -68,6 +80,7 @@ class KernelCorrectnessCheck:
     y: Tensor
     seed: int
     build_kernel: Callable[[KernelChoice, ClientData, LocalTrainingConfig], Kernel]
+    rules: NumericRules = CURRENT_RULES
 
     def verify_kernel_or_choose_slower(self, choice: KernelChoice) -> KernelChoice:
         """Return the chosen training kernel if it matches a plain PyTorch loop, or else a slower one that does."""
@@ -86,10 +99,7 @@ class KernelCorrectnessCheck:
         return next(_list_fallback_kernels(choice, problem))
 
     def find_mismatch_with_pytorch(self, choice: KernelChoice) -> str | None:
-        """Describe how a training kernel's update differs from that of a plain PyTorch loop.
-
-        Return None if they agree.
-        """
+        """Describe how a kernel's results differ from those of a plain PyTorch loop, or return None."""
         # A batched kernel gets a second client with a padded batch. It also gets a second step, which shows whether
         # the forward pass sees the first step through another view of the weights.
         batched = not choice.is_sequential
@@ -109,8 +119,8 @@ class KernelCorrectnessCheck:
             work = LocalTrainingConfig(
                 batch_size=len(self.x), local_steps=steps, lr=lr, weight_decay=_DECAY_PER_STEP / lr
             )
-            expected = [self._compute_reference_update(work, client, count) for client, count in enumerate(counts)]
-            if not all(update.isfinite().all() for update in expected):
+            expected = [self._train_reference(work, client, count) for client, count in enumerate(counts)]
+            if not all(update.isfinite().all() for update, _ in expected):
                 return None
             try:
                 actual = self._train_with_kernel(choice, work, counts)
@@ -118,14 +128,42 @@ class KernelCorrectnessCheck:
                 if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
                     raise
                 return f"the {choice.kernel} kernel fails on this model: {summarize_error(error)}"
-            name = next(filter(None, map(self._find_first_differing_parameter, actual, expected)), None)
+            name = next(filter(None, map(self._find_difference, actual, expected)), None)
             if name is not None and choice.native is not None:
                 # In a deep network, any rounding flips many ReLUs. Measure what that does to PyTorch's own update.
+                name = self._find_difference(
+                    actual[0], expected[0], self._nudge()._train_reference(work, 0, len(self.x))
+                )
+            if name is not None:
+                return f"the {choice.kernel} kernel and torch.optim update {name} differently"
+            if choice.native is not None and self.rules.thorough_trials and not self._evaluates_natively_as_pytorch():
+                return "the native kernel and PyTorch evaluate the model differently"
+        return None
+
+    def _nudge(self) -> KernelCorrectnessCheck:
+        random_generators.seed_global_generators(self.seed)
+        return replace(self, x=self.x * (1 + _NUDGE * torch.randn_like(self.x)))
+
+    def _evaluates_natively_as_pytorch(self) -> bool:
+        def predict(forward: Callable[[Tensor], Tensor], x: Tensor) -> Tensor:
+            with torch.no_grad(), restoring_module_tensors(self.module):
                 random_generators.seed_global_generators(self.seed)
-                nudged = replace(self, x=self.x * (1 + _NUDGE * torch.randn_like(self.x)))
-                spread = nudged._compute_reference_update(work, 0, len(self.x)) - expected[0]
-                name = self._find_first_differing_parameter(actual[0], expected[0], spread)
-        return None if name is None else f"the {choice.kernel} kernel and torch.optim update {name} differently"
+                return forward(x.clone())
+
+        with trial_run(self.module, self.x.device):
+            # The initial running statistics are the same in all channels and layers.
+            self._run_backward(0, 1, len(self.x))
+            with evaluation_mode([self.module]):
+                try:
+                    forward = NativeForward(self.module, tuple(self.x.shape[1:]), self.rules)
+                except UnsupportedError:
+                    # PyTorch then evaluates the model.
+                    return True
+                expected = predict(self.module, self.x).double()
+                spread = predict(self.module, self._nudge().x) - expected
+                error = predict(forward, self.x) - expected
+        allowed = _OUTPUT_TOLERANCE * expected.norm() + 2 * spread.norm()
+        return bool(error.norm() <= allowed or not allowed.isfinite())
 
     def _choose_trial_learning_rate(self) -> float | None:
         """Return a learning rate for a trial step that moves the model's weights by 5% of their norm.
@@ -146,8 +184,8 @@ class KernelCorrectnessCheck:
         random_generators.seed_global_generators(derive_step_seed(self.seed, _ROUND, client, step), self.x.device)
         self.loss.compute_batch_mean(self.module(self.x[:count].clone()), self.y[:count].clone()).backward()  # type: ignore[no-untyped-call]
 
-    def _compute_reference_update(self, work: LocalTrainingConfig, client: int, count: int) -> Tensor:
-        """Return the flat update that a plain PyTorch training loop computes on the first `count` examples."""
+    def _train_reference(self, work: LocalTrainingConfig, client: int, count: int) -> _Result:
+        """Train on the first `count` examples in a plain PyTorch loop."""
         weights = list_trainable_parameters(self.module)
         with restoring_module_tensors(self.module):
             start = _flatten_tensors(weights)
@@ -169,36 +207,49 @@ class KernelCorrectnessCheck:
                         nesterov=False,
                         maximize=False,
                     )
-            return _flatten_tensors(weights) - start
+            return _Result(_flatten_tensors(weights) - start, self._read_buffers())
 
-    def _train_with_kernel(self, choice: KernelChoice, work: LocalTrainingConfig, counts: list[int]) -> Tensor:
-        """Train trial clients with an implementation of local training, to compare their updates with plain PyTorch's.
+    def _read_buffers(self) -> Tensor:
+        return torch.zeros(0) if self.module_buffers is None else self.module_buffers.read().cpu()
 
-        Client i holds the first `counts[i]` examples of the trial batch. Return the clients' updates.
-        """
+    def _train_with_kernel(self, choice: KernelChoice, work: LocalTrainingConfig, counts: list[int]) -> list[_Result]:
+        """Train clients of which number i holds the first `counts[i]` examples of the trial batch."""
         order = np.concatenate([np.arange(count) for count in counts])
         data = Partitioned(self.x.cpu().numpy(), self.y.cpu().numpy(), order, np.cumsum([0, *counts]), 0, None)
         params = _flatten_tensors(list_trainable_parameters(self.module))
-        if self.module_buffers is not None and choice.updates_buffers:
-            params = torch.cat([params, self.module_buffers.read().cpu()])
+        start = self._read_buffers()
+        if choice.updates_buffers:
+            params = torch.cat([params, start])
         with restoring_module_tensors(self.module):
             result = self.build_kernel(choice, data, work).train(params.numpy(), np.arange(len(counts)), _ROUND)
-            return torch.from_numpy(np.asarray(result.deltas))
+        buffers = start.expand(len(counts), -1) if result.buffers is None else torch.tensor(result.buffers)
+        return [*map(_Result, torch.from_numpy(np.asarray(result.deltas)), buffers)]
 
-    def _find_first_differing_parameter(
-        self, actual: Tensor, expected: Tensor, spread: Tensor | None = None
-    ) -> str | None:
-        """Return the name of the first parameter in which two flat updates differ by more than rounding, or None."""
+    def _find_difference(self, actual: _Result, expected: _Result, nudged: _Result | None = None) -> str | None:
+        """Return the name of the first parameter or buffer in which two results differ by more than rounding."""
+        nudged = nudged or expected
         named = [(name, weight) for name, weight in self.module.named_parameters() if weight.requires_grad]
-        sizes, update_norm = [weight.numel() for _, weight in named], _compute_total_tensor_norm([expected])
-        spread = torch.zeros(()).expand_as(expected) if spread is None else spread
-        parts = zip(named, *(torch.split(vector, sizes) for vector in (actual, expected, spread)), strict=True)
-        for (name, weight), got, wanted, noise in parts:
-            allowed = _TOLERANCE * _compute_total_tensor_norm([wanted]) + 2 * _compute_total_tensor_norm([noise])
-            allowed += _ROUNDING * (_compute_total_tensor_norm([weight]) + update_norm)
-            if not _compute_total_tensor_norm([got - wanted]) <= allowed:  # NaN is a difference too.
+        sizes, update_norm = [weight.numel() for _, weight in named], _compute_total_tensor_norm([expected.update])
+        updates = (torch.split(result.update, sizes) for result in (actual, expected, nudged))
+        for (name, weight), *changes in zip(named, *updates, strict=True):
+            if _differs(*changes, scale=_compute_total_tensor_norm([weight]) + update_norm):
+                return str(name)
+        if self.module_buffers is None or not self.rules.thorough_trials:
+            return None
+        # A buffer may hold infinite values, such as a running minimum.
+        vectors = self._read_buffers(), actual.buffers, expected.buffers, nudged.buffers
+        values = (torch.split(vector.nan_to_num(0, 0, 0), [*self.module_buffers.sizes.values()]) for vector in vectors)
+        for name, start, *ends in zip(self.module_buffers.sizes, *values, strict=False):
+            # A mean may be zero but for rounding, so the scale is at least that of normalized values.
+            if _differs(*(end - start for end in ends), scale=float(start.norm()) + len(start) ** 0.5):
                 return str(name)
         return None
+
+
+def _differs(got: Tensor, wanted: Tensor, nudged: Tensor, *, scale: float) -> bool:
+    allowed = _TOLERANCE * _compute_total_tensor_norm([wanted]) + 2 * _compute_total_tensor_norm([nudged - wanted])
+    # NaN is a difference too.
+    return not _compute_total_tensor_norm([got - wanted]) <= allowed + _ROUNDING * scale
 
 
 def _list_fallback_kernels(choice: KernelChoice, reason: str) -> Iterator[KernelChoice]:

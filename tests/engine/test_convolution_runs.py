@@ -9,8 +9,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.clients import training
-from fedsim.clients.kernels import kernel_selection
+from fedsim.clients.kernels import factory, kernel_selection
 from fedsim.clients.kernels.convnets import convolution
 from fedsim.core.numeric_rules import KERNELS_OF_0_3
 from fedsim.engine.run import session
@@ -87,7 +86,7 @@ def test_a_resumed_run_keeps_its_kernel(case, base, tmp_path, monkeypatch):
 
     tuned, tuned_half = run_both("tuned")
     with monkeypatch.context() as earlier:  # Earlier versions had no tuned kernels, and recorded no kernel.
-        earlier.setattr(training, "choose_convolution_kernel", lambda choice, *_: choice)
+        earlier.setattr(factory, "choose_convolution_kernel", lambda choice, *_: choice)
         earlier.setattr(session, "write_run_metadata", write_metadata_without_kernel)
         stored, stored_half = run_both("stored")
     assert stored.summary["scenario_hash"] == tuned.summary["scenario_hash"]

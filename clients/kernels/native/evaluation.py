@@ -9,6 +9,7 @@ from fedsim.clients.kernels.native.examples import Batch
 from fedsim.clients.kernels.native.network import Network
 from fedsim.clients.kernels.native.plan import lower_module
 from fedsim.clients.kernels.tracing.table import Shape
+from fedsim.core.numeric_rules import NumericRules
 from fedsim.models.modules.building import list_trainable_parameters
 
 
@@ -22,8 +23,8 @@ class NativeForward:
     UnsupportedError : the library cannot run the module in its current mode.
     """
 
-    def __init__(self, module: nn.Module, input_shape: Shape) -> None:
-        program = lower_module(module, input_shape)
+    def __init__(self, module: nn.Module, input_shape: Shape, rules: NumericRules) -> None:
+        program = lower_module(module, input_shape, rules=rules)
         self._network = Network(program, for_training=False)
         self._weights = program.allocate_vector()
         parts = torch.from_numpy(self._weights).split_with_sizes(program.sizes)

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from fedsim.clients.training import TRIAL_EXAMPLES
+from fedsim.clients.kernels.factory import TRIAL_EXAMPLES
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Ids
 from fedsim.engine.experiment.components import Experiment

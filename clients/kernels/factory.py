@@ -1,0 +1,223 @@
+"""Try a model, choose the kernel that trains it, and build that kernel."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from math import prod
+from typing import Any
+
+import numpy as np
+import torch
+
+from fedsim.clients.custom.kernel import UserTrainingCodeKernel
+from fedsim.clients.kernels import Kernel
+from fedsim.clients.kernels.cached_features import CachedFeaturesKernel, ClientFeatures, find_client_features
+from fedsim.clients.kernels.convnets.convolution import (
+    ConvnetTrainingStepper,
+    ConvolutionKernel,
+    OptimizedConvSequentialKernel,
+)
+from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult, check_custom_model
+from fedsim.clients.kernels.data_loading import (
+    create_example_source,
+)
+from fedsim.clients.kernels.kernel_selection import (
+    KernelChoice,
+    choose_convolution_kernel,
+    choose_kernel,
+)
+from fedsim.clients.kernels.lanes.kernel import LaneKernel
+from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper
+from fedsim.clients.kernels.lanes.stateful import StatefulLaneKernel, StatefulLaneModel, StatefulStepper
+from fedsim.clients.kernels.lanes.stateful_check import choose_stateful_lanes
+from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
+from fedsim.clients.kernels.native import library, selection
+from fedsim.clients.kernels.native.kernel import NativeKernel
+from fedsim.clients.kernels.quadratic import QuadraticHookRunner, QuadraticKernel, QuadraticLoss
+from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
+from fedsim.clients.kernels.sequential import SequentialKernel
+from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
+from fedsim.clients.kernels.tracing.table import UnsupportedError
+from fedsim.core import (
+    ClientData,
+    Layout,
+    LocalTrainingConfig,
+    TargetSpec,
+)
+from fedsim.data import QuadraticData
+from fedsim.models import Model
+from fedsim.models.modules import random_generators
+from fedsim.models.modules.buffers import ModuleBuffers
+from fedsim.models.modules.model_output_check import format_model_name
+from fedsim.models.normalized_network import NormalizedNetwork
+from fedsim.task import Loss
+
+TRIAL_EXAMPLES = 4
+"""The number of examples on which a custom model or loss is tested before training."""
+
+
+@dataclass
+class KernelFactory:
+    """Chooses and builds the kernels of one module. `choose` sets the last three fields, and must precede `build`."""
+
+    config: Model
+    work: LocalTrainingConfig
+    data: ClientData
+    seed: int
+    device: torch.device
+    module: torch.nn.Module
+    layout: Layout
+    loss: Loss
+    module_buffers: ModuleBuffers | None
+    module_check: CustomModelCheckResult | None = None
+    features: ClientFeatures | None = None
+    library_problem: str | None = None
+
+    def choose_custom(self, description: str) -> KernelChoice:
+        """Return the choice for a user's own training code."""
+        key = "work" if self.work.app is None else "app"
+        selection.refuse_if_required(self.work, f"client.{key} trains with its own code")
+        return KernelChoice(UserTrainingCodeKernel.name, 1, description)
+
+    def choose(self) -> KernelChoice:
+        """Choose the kernel. A custom model or loss is first tested on a few examples."""
+        choice = self._choose_for_whole_model()
+        self.features = find_client_features(
+            self.config, self.module, self.data, self.work, choice, lambda: self._read_trial_batch()[0]
+        )
+        if self.features is None:
+            return choice
+        kernel = "sequential" if choice.tuning is None else choice.kernel
+        reason = f"{prod(self.features.backbone.feature_shape)} cached features of a frozen backbone per example"
+        return KernelChoice(kernel, 1, reason, choice.uses_backward, tuning=choice.tuning)
+
+    def _choose_for_whole_model(self) -> KernelChoice:
+        targets = TargetSpec.from_data(self.data)
+        tokens = targets.has_integer_inputs
+        config, module, loss, shape, sample = self.config, self.module, self.loss, self.data.input_shape, None
+        if config.training_kernel_name == "sequential" and not loss.is_custom:
+            # The tests would cost several training steps of a large model, on every host.
+            self.module_check = CustomModelCheckResult("sequential", "the model is pretrained")
+        elif config.is_custom_module or loss.is_custom:
+            sample = self._read_trial_batch()
+            outputs = loss.count_output_units(targets)
+            self.module_check = check_custom_model(config, module, *sample, loss, outputs, rules=self.work.rules)
+        device = str(self.device)
+        choice = choose_kernel(
+            config, self.work, module, shape, device, loss, tokens=tokens, module_check=self.module_check
+        )
+        if selection.prefers_native(self.work, module, to_lanes=not choice.is_sequential):
+            try:
+                return self._choose_native(sample, tokens=tokens)
+            except UnsupportedError as error:
+                selection.refuse_if_required(self.work, f"{format_model_name(config, module)}: {error}")
+        if self.device.type == "cpu" and not tokens:
+            choice = choose_convolution_kernel(choice, self.work, module, shape, loss)
+        if sample is None or choice.kernel == "quadratic":
+            return choice
+        # In a very deep network, PyTorch's own rounding exceeds the check's tolerance. The tests cover these models.
+        is_standard = isinstance(config, NormalizedNetwork) and not loss.is_custom
+        if is_standard and self.device.type == "cpu" and self.work.rules.extended_convnets:
+            return choice
+        if self.device.type == "cuda" and self.module_check is not None and self.module_check.is_stateful:
+            choice = choose_stateful_lanes(choice, config, self.work, module, loss, *sample)
+        return self._create_check(*sample).verify_kernel_or_choose_slower(choice)
+
+    def _choose_native(self, sample: tuple[torch.Tensor, torch.Tensor] | None, *, tokens: bool) -> KernelChoice:
+        module, loss, check = self.module, self.loss, self.module_check
+        if self.device.type != "cpu":
+            raise UnsupportedError(f"it runs on a CPU, and the device is {self.device}")
+        if tokens:
+            raise UnsupportedError(selection.describe_integer_input(module))
+        if self.config.training_kernel_name in ("quadratic", "sequential"):
+            raise UnsupportedError(f"the library has no layers for the model {self.config.name}")
+        y = None if sample is None else sample[1]
+        needs_two = check is not None and bool(check.running_stats_layers)
+        plan = selection.plan_training(self.work, module, self.data.input_shape, loss, y, needs_two_examples=needs_two)
+        self.library_problem = library.find_library_problem()
+        if self.library_problem is not None:
+            raise UnsupportedError(self.library_problem)
+        choice = KernelChoice("native", 1, f"version {library.VERSION} of the C library", native=plan)
+        if sample is None or isinstance(self.config, NormalizedNetwork):
+            return choice
+        if mismatch := self._create_check(*sample).find_mismatch_with_pytorch(choice):
+            raise UnsupportedError(mismatch)
+        return choice
+
+    def _create_check(self, x: torch.Tensor, y: torch.Tensor) -> KernelCorrectnessCheck:
+        return KernelCorrectnessCheck(
+            self.module, self.loss, self.module_buffers, x, y, self.seed, self.build, self.work.rules
+        )
+
+    def _read_trial_batch(self) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return a few examples of the client with the most data, on which a custom model or loss can be tested."""
+        client = int(np.argmax(self.data.num_examples))
+        # Repeat examples if the client has too few.
+        positions = np.arange(TRIAL_EXAMPLES) % max(1, int(self.data.num_examples[client]))
+        examples = create_example_source(self.data, self.device).gather_examples(np.array([client]), positions[None])
+        return examples[0][0], examples[1][0]
+
+    def build(self, choice: KernelChoice, data: ClientData, work: LocalTrainingConfig) -> Kernel:
+        """Build a kernel for some data and training settings."""
+        if isinstance(data, QuadraticData):
+            return QuadraticKernel(data, work, self.seed, self.create_hook_runner(data, work, random_generators.CPU))
+        runner = self.create_hook_runner(data, work, self.device)
+        if choice.native is not None:
+            return NativeKernel(choice.native, runner, self.module_buffers)
+        module, module_check = self.module, self.module_check
+        common = (self.layout, data, work, self.seed, self.device)
+        norm_layers, unused = (
+            ((), frozenset[int]())
+            if module_check is None
+            else (module_check.running_stats_layers, module_check.unused_parameters)
+        )
+        if choice.layers is not None:
+            model = StatefulLaneModel(module, self.loss, choice.layers, needs_two_examples=bool(norm_layers))
+            lanes = LaneKernel(StatefulStepper(model), *common)
+            sequential = self.build(KernelChoice("sequential", 1, choice.reason), data, work)
+            return StatefulLaneKernel(model, lanes, sequential, self.module_buffers, choice.min_batched_clients)
+        if choice.chain is not None and not choice.is_sequential:
+            return LaneKernel(ConvnetTrainingStepper(choice.chain), *common, runner)
+        if choice.chain is not None:
+            return ConvolutionKernel(
+                choice.chain,
+                module,
+                self.loss,
+                *common,
+                module_buffers=self.module_buffers,
+                is_custom=module_check is not None,
+                running_stats_layers=norm_layers,
+                hook_runner=runner,
+            )
+        if choice.is_sequential:
+            kind = SequentialKernel if choice.tuning is None else partial(OptimizedConvSequentialKernel, choice.tuning)
+            options: dict[str, Any] = {
+                "module_buffers": self.module_buffers,
+                "is_custom": module_check is not None,
+                "running_stats_layers": norm_layers,
+                "uses_backward": choice.uses_backward,
+            }
+            whole = kind(module, self.loss, *common, **options, hook_runner=runner)
+            if self.features is None:
+                return whole
+            return CachedFeaturesKernel(self.features, whole, self.loss, *common, **options)
+        if choice.kernel == "dense" and module_check is not None and module_check.dense_stepper is not None:
+            return LaneKernel(module_check.dense_stepper, *common, runner)
+        if choice.kernel == "stack":
+            loss = None if module_check is None else module_check.stack_loss
+            return LaneKernel(MlpTrainingStepper(self.layout, loss or self.loss), *common, runner)
+        stepper = VmapTrainingStepper(module.to(self.device), self.loss, unused, choice.min_batched_clients)
+        return LaneKernel(stepper, *common, runner)
+
+    def create_hook_runner(self, data: ClientData, work: LocalTrainingConfig, device: torch.device) -> StepHookRunner:
+        """Return what a kernel needs to run step hooks."""
+        if isinstance(data, QuadraticData):
+            return QuadraticHookRunner(self.module, QuadraticLoss(), self.layout, data, work, self.seed, device)
+        check = self.module_check
+        return StepHookRunner(
+            *(self.module, self.loss, self.layout, data, work, self.seed, device),
+            is_custom=check is not None,
+            can_vmap=work.memory_saving_option is None and (check is None or check.kernel != "sequential"),
+            unused=frozenset() if check is None else check.unused_parameters,
+        )
