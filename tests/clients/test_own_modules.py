@@ -299,7 +299,7 @@ def seeded(features: int, classes: int) -> nn.Module:
 
 class Pair(nn.Linear):
     def forward(self, x: Tensor) -> Any:
-        return super().forward(x), x
+        return super().forward(x), super().forward(-x)
 
 
 class Raising(nn.Linear):
@@ -345,7 +345,7 @@ def misbuilt(features: int, classes: int) -> nn.Module:
         (lambda f, c: nn.Linear(f, c, device="meta"), "weight.*meta"),
         (seeded, "generator"),
         (Seeding, "generator.*forward"),
-        (Pair, "tuple"),
+        (Pair, "tuple.*model.logits"),
         (Raising, r"\(4, 6\).*test_own_modules.py:\d+: ValueError: what is this"),
         (Detached, "require grad"),
         (Averaging, "mean.*seen"),

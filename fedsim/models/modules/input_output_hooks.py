@@ -153,7 +153,8 @@ class LogitsHook:
         """Return the logits in an output, or else the output itself."""
         if self.key is not None:
             return _find_by_name(output, self.key)
-        if (named := _find_by_name(output)) is not output:
+        named = _find_by_name(output)
+        if named is not output or self.units is None:
             return named
         tensors = [*{id(entry): entry for entry in list_output_tensors(output).values()}.values()]
         flat = [entry for entry in tensors if entry.ndim <= 2 and entry.shape[-1:] == (self.units,)]
