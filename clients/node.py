@@ -417,7 +417,8 @@ class PreparedTrainingTask:
         """What the clients have sent so far."""
         # In a buffered step, the same clients can train several times.
         keeps_lanes = self.task.is_trial and self.hooks.start_rounds is None and self.node.store.states is None
-        sums = RunningSums(self.hooks, self.node.trainer.kernel_choice.sums.add_rows)
+        kernel = self.node.trainer.kernel_choice.sums
+        sums = RunningSums(self.hooks, kernel.add_rows, kernel.compute_squared_norms)
         return ReplyParts(self.task, sums, [] if keeps_lanes else None)
 
     def add_next_lanes(self, count: int) -> None:

@@ -55,6 +55,7 @@ _Rows = npt.NDArray[Any]
 
 
 AddRows = Callable[[Vector | None, Vector, _Rows], Vector]
+SquareRows = Callable[[_Rows], Vector]
 
 
 @dataclass(frozen=True)
@@ -72,6 +73,7 @@ class ClientBatchVectors:
         precision.
     clients : the clients' ids (C,).
     add_rows : a faster `add_weighted_rows`, if there is one.
+    square_rows : a faster way to get the squared norm of each float32 row, if there is one.
     """
 
     positions: Mapping[SumScope, _Ids]
@@ -80,6 +82,7 @@ class ClientBatchVectors:
     get_rounded: Callable[[str], _Rows]
     clients: _Ids
     add_rows: AddRows | None = None
+    square_rows: SquareRows | None = None
 
 
 class _AggregationRequest:
@@ -616,9 +619,64 @@ class StoredUpdatesRequest(_PerClientResultRequest):
         return rows[np.argsort(rows[:, 0])]
 
 
+@dataclass(frozen=True)
+class SquaredNorms(_AggregationRequest):
+    """The server's request for sum_i ||fresh_i delta_i + stale_i h_i||^2 over the participants, of length 1."""
+
+    fresh: Vector
+    stale: Vector | None = None
+
+    of = DELTA
+    over: ClassVar[Literal["cohort"]] = "cohort"
+    uploaded_vector_name: ClassVar[None] = None
+
+    @property
+    def required_stored_vector_name(self) -> str | None:
+        return None if self.stale is None else DELTA
+
+    @property
+    def coefficients(self) -> tuple[Vector, ...]:
+        return (self.fresh,) if self.stale is None else (self.fresh, self.stale)
+
+    @property
+    def serialized_fields(self) -> list[Any]:
+        return ["squares", self.stale is not None]
+
+    def get_result_length(self, size: int, buffers: int = 0) -> int:
+        return 1
+
+    def select_clients(self, places: npt.NDArray[Any]) -> SquaredNorms:
+        return SquaredNorms(self.fresh[places], None if self.stale is None else self.stale[places])
+
+    def add_client_batch(self, total: Vector | None, terms: ClientBatchVectors) -> Vector:
+        """Expand the square into inner products, which need no float64 copy of the vectors."""
+
+        def square(rows: _Rows) -> Vector:
+            if terms.square_rows is None or rows.dtype != np.float32:
+                return _multiply_rows(rows, rows)
+            return terms.square_rows(rows)
+
+        places, deltas = terms.positions["cohort"], terms.vectors[DELTA]
+        fresh = self.fresh[places]
+        squares = fresh * fresh * square(deltas)
+        if self.stale is not None and DELTA in terms.memories:
+            known, stored = terms.memories[DELTA]
+            if len(known):
+                stale = self.stale[places[known]]
+                products = _multiply_rows(deltas if len(known) == len(deltas) else deltas[known], stored)
+                squares[known] += stale * (2 * fresh[known] * products + stale * square(stored))
+        # One client at a time, so that the rounding does not depend on the size of the batches.
+        *_, result = accumulate(squares.tolist(), initial=0.0 if total is None else float(total[0]))
+        return np.array([result])
+
+
+def _multiply_rows(left: _Rows, right: _Rows) -> Vector:
+    return np.asarray(np.einsum("ij,ij->i", left, right, dtype=np.float64))
+
+
 SumRequest = LinearSum | Dot | ClientRows | ClientDots
 """A request that a strategy can make."""
-NodeRequest = SumRequest | StoredUpdatesRequest
+NodeRequest = SumRequest | StoredUpdatesRequest | SquaredNorms
 """A request that a node can receive."""
 
 
@@ -637,6 +695,8 @@ def deserialize_sum_request(options: Sequence[Any], coefficients: Iterator[Vecto
         return StoredUpdatesRequest()
     if options[0] == "rows":
         return ClientRows(next(coefficients) if options[1] else None, options[2])
+    if options[0] == "squares":
+        return SquaredNorms(next(coefficients), next(coefficients) if options[1] else None)
     if options[0] == "dots":
         return ClientDots(next(coefficients), *options[1:])
     if len(options) == 2:  # A Dot has two options, and a LinearSum four.

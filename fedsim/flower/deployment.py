@@ -33,6 +33,7 @@ from fedsim.engine.run.folder import METADATA_ERRORS, PARAMS_FILE, RunFolder, de
 from fedsim.flower.flat_model import FlatModel
 from fedsim.flower.roster import Roster
 from fedsim.metrics import new_run_id
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.participation.schedules.file import SCHEDULE_FORMAT, write_npz_atomically
 from fedsim.participation.simulator import pack_cohort_bits
 from fedsim.scenario import Scenario, find_parent_container, scenario_hash, to_mapping
@@ -97,6 +98,7 @@ class Deployment:
             "hash": scenario_hash(scenario),
             "scenario": {key: sections[key] for key in ("seed", "strategy", "participation")},
             "app": app,
+            SAMPLING_VARIANCE: True,
         }
         self.settings: dict[str, Any] = json.loads(json.dumps(settings, default=repr))
         if (self.path / SETTINGS_FILE).exists():
@@ -117,6 +119,8 @@ class Deployment:
         with _reading(file):
             saved = DEPLOYMENT_FORMAT.upgrade(json.loads(file.read_bytes()), file)
             self.settings["run"] = saved["run"]
+            # A deployment of release 0.5 keeps its state and its columns.
+            self.settings[SAMPLING_VARIANCE] = bool(saved.get(SAMPLING_VARIANCE))
             lines = list(describe_scenario_differences(saved["app"], self.settings["app"]))
             # The hash ignores keys that a later release adds, and covers the content of plugins.
             if saved["hash"] != self.settings["hash"]:

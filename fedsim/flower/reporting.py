@@ -19,13 +19,16 @@ from fedsim.engine.run.folder import ROUNDS_FILE, SUMMARY_FILE, hash_params
 from fedsim.engine.run.run_description import summarize_timing
 from fedsim.flower.deployment import Deployment
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.registry import accept_metric_names
 from fedsim.metrics.rounds_csv import RoundsCsvWriter
+from fedsim.metrics.sampling_summary import summarize_estimates
 from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.server.base import RoundResult
+from fedsim.server.sampling_variance import EstimateSamplingVariance
 from fedsim.store.missing_rounds import read_round_events
 from fedsim.store.sink import DatabaseSink
 from fedsim.system.versions import read_package_versions
@@ -37,9 +40,15 @@ MAX_METRICS = 500
 
 
 class Reporter:
-    """Records the rounds after a deployment's last finished one."""
+    """Records the rounds after a deployment's last finished one.
 
-    def __init__(self, deployment: Deployment, num_rounds: int) -> None:
+    `variance` is the step that estimates `sampling_variance`, or the reason why none does.
+    """
+
+    def __init__(
+        self, deployment: Deployment, num_rounds: int, variance: EstimateSamplingVariance | str | None = None
+    ) -> None:
+        self._variance = variance
         path, scenario, settings = deployment.path, deployment.scenario, deployment.settings
         self.deployment = deployment
         self._run = settings["run"]
@@ -138,7 +147,20 @@ class Reporter:
         if outcome.cohort_sum is not None:
             square = cohort.statistics["delta_square"]
             values["update_variance"] = compute_update_variance(size, square, outcome.cohort_sum / size)
+        if SAMPLING_VARIANCE in outcome.diagnostics.values:
+            # The rule's own metric of that name wins.
+            self._variance = None
+        if self._variance is not None and SAMPLING_VARIANCE in outcome.reports:
+            values |= outcome.reports[SAMPLING_VARIANCE].to_metrics()
         return {**values, **outcome.diagnostics.values}
+
+    def _summarize_variance(self) -> dict[str, Any]:
+        if self._variance is None:
+            return {}
+        if isinstance(self._variance, str):
+            return {SAMPLING_VARIANCE: {"missing": self._variance}}
+        file, rule = self.deployment.path / ROUNDS_FILE, self.deployment.scenario.strategy
+        return {SAMPLING_VARIANCE: summarize_estimates(file, rule, self._variance.assumption)}
 
     def close(self, params: Parameters, error: BaseException | None) -> None:
         """Write the summary, and close the sinks."""
@@ -160,6 +182,7 @@ class Reporter:
             "schedule_hash": self.deployment.schedule_hash,
             "params_sha256": params_hash,
             "final": self._final,
+            **self._summarize_variance(),
             "timing": summarize_timing({"round_s": self._seconds}, 0.0),
             "peak_rss_bytes": peak_rss_bytes(),
             "engine": {"kind": "deployment"},

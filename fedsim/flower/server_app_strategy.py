@@ -32,8 +32,11 @@ from fedsim.flower.reporting import Reporter
 from fedsim.flower.roster import USE_MOD, Roster
 from fedsim.flower.updates import StoredUpdates
 from fedsim.flower.wrappers import NoiseWrapper, find_callers
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.registry import is_built_in_metric
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.server.base import RoundResult, ServerState
+from fedsim.server.sampling_variance import EstimateSamplingVariance, plan_estimate
 from fedsim.server.strategy import RuleStrategy
 from fedsim.system.terminal import escape_control_characters
 
@@ -159,17 +162,34 @@ class ServerAppStrategy(RuleStrategy):
             folder = lock_folder(self._saving.out)
             stack.callback(folder.release)
             deployment = Deployment(folder, self._saving.scenario, self.population, self._model, app)
+            variance = self._add_variance_step(deployment)
             self.state = deployment.load(self._state, self._roster, self._stored.rows)
             if num_rounds < deployment.rounds:
                 text = f"{folder.path} already has {deployment.rounds} rounds; ask for at least as many"
                 raise ScenarioError(f"num_rounds: is {num_rounds}, but {text}")
             self._has_trained = bool(deployment.last_seen.any())
-            self._reporter = reporter = Reporter(deployment, num_rounds)
+            self._reporter = reporter = Reporter(deployment, num_rounds, variance)
             stack.callback(setattr, self, "_reporter", None)
             stack.push(lambda kind, error, trace: reporter.close(self._state.params, error))
             if reporter.lost_rows:
                 self._warn(f"rounds.csv lacks {len(reporter.lost_rows)} finished rounds; their rows stay empty")
             yield deployment.rounds
+
+    def _add_variance_step(self, deployment: Deployment) -> EstimateSamplingVariance | str | None:
+        """Add the step that estimates `sampling_variance`, and return it or the reason why there is none."""
+        self.steps = tuple(step for step in self.steps if not isinstance(step, EstimateSamplingVariance))
+        variance = None
+        if deployment.settings[SAMPLING_VARIANCE] and is_built_in_metric(SAMPLING_VARIANCE):
+            population = replace(self.population, layout=self.layout)
+            nobody = self._add_context(self._state, Cohort(1, np.zeros(0, np.int64)))
+            # If the server asks everybody, only the nodes' own absences vary the cohort.
+            is_sampled = population.probabilities is not None and bool((population.probabilities < 1).any())
+            participation = deployment.scenario.participation if is_sampled else None
+            variance = plan_estimate(self.rule, nobody.server.params.copy(), population, participation, nobody)
+        if isinstance(variance, EstimateSamplingVariance):
+            self.steps = (*self.steps, variance)
+        self.initialize_state(self._state.params)
+        return variance
 
     def _save_round(self, round: int, metrics: MetricRecord | None) -> None:
         assert self._reporter is not None

@@ -51,6 +51,7 @@ Fact = Literal[
     "attack",
     "backdoor",
     "robust",
+    "sampling",
 ]
 Facts = tuple[Fact, ...]
 FACTS: Mapping[Fact, str] = {
@@ -70,6 +71,7 @@ FACTS: Mapping[Fact, str] = {
     "attack": "`attack`",
     "backdoor": "`attack.kind: backdoor`",
     "robust": "a robust rule",
+    "sampling": "a global model, in a run that began with release 0.6 or later",
     "probe": "`probe`",
     "privacy": "`privacy.delta` or `strategy.dp_delta`",
     "checkpoints": "`checkpoint`",

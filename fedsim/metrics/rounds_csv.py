@@ -100,6 +100,15 @@ class RoundsCsvWriter:
             rows = read_rows(self._path)
         self._rewrite(rows, names)
 
+    def clear_column(self, name: str) -> None:
+        """Remove a metric's values from the rows so far."""
+        for values, _ in self._waiting.values():
+            values.pop(name, None)
+        self.rewrite_file_if_missing()
+        with reporting_disk_errors(self._path):
+            rows = read_rows(self._path)
+        self._rewrite([{**row, name: ""} for row in rows], set())
+
     def _rewrite(self, rows: Sequence[Mapping[str, str]], names: Set[str]) -> None:
         # The further columns are sorted, so that a resumed run has them in the same order.
         further = {*self._columns, *names} - {*self.planned_columns}

@@ -12,6 +12,7 @@ from fedsim.core.aggregation_requests import (
     AddRows,
     ClientBatchVectors,
     LinearSum,
+    SquareRows,
     SumScope,
     Total,
     Vector,
@@ -29,8 +30,11 @@ ROWS_PER_READ = 64
 class RunningSums:
     """One node's part of the requested sums. Lanes must arrive in order of client ID."""
 
-    def __init__(self, run: ClientHookRunner, add_rows: AddRows | None = None) -> None:
+    def __init__(
+        self, run: ClientHookRunner, add_rows: AddRows | None = None, square_rows: SquareRows | None = None
+    ) -> None:
         self._add_rows = add_rows
+        self._square_rows = square_rows
         self._run = run
         self._totals: dict[str, Total] = dict.fromkeys(run.task.sums)
         self._delivered: list[Ids] = []
@@ -62,7 +66,9 @@ class RunningSums:
         positions: dict[SumScope, Ids] = {"cohort": task.clients.searchsorted(clients)}
         if task.all_clients is not None:
             positions["all memories"] = task.all_clients.searchsorted(clients)
-        all_terms = ClientBatchVectors(positions, flat, memories, round_to_storage, clients, self._add_rows)
+        all_terms = ClientBatchVectors(
+            positions, flat, memories, round_to_storage, clients, self._add_rows, self._square_rows
+        )
         for name, request in task.sums.items():
             terms = all_terms
             for select in run.sum_filters:

@@ -68,8 +68,8 @@ class EvaluationConfig:
     strategy sees a population without them. Their metrics are reported separately, as client_<metric>_held_out and
     personal_<metric>_held_out."""
     update_variance: bool = field(default=True, metadata=ADDED_LATER)
-    """Report the metric `update_variance` in every round. Unless the strategy gives all clients the same weight, it
-    needs one more float64 sum of the model's size from every node. `false` saves its memory and time."""
+    """Report the metrics `sampling_variance` and `update_variance` in every round. Each can need one more float64 sum
+    of the model's size from every node. `false` saves their memory and time."""
     hooks: tuple[AnyEvaluationHook, ...] = field(default=(), metadata=ADDED_LATER)
     """Your own functions that add metrics to each evaluation, such as `[{name: ./backdoor.py:success_rate}]`. See
     [the guide](how-to/custom-strategy.md#evaluation-hooks)."""

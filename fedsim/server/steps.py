@@ -19,6 +19,7 @@ A step keeps nothing in itself, because clusters share it and checkpoints do not
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 
@@ -43,11 +44,13 @@ class ServerRound:
     before : the state that the rule's `ask` and `step` receive.
     invited, cohort : the selected clients, and those that replied. They are equal until the replies arrive.
     requests, sums : what the rule and its correction ask for, and the rule's answers.
+    exact_sums : the rule's answers as the nodes sent them, before any step has changed them.
     deferred : the names of the rule's requests that a step answers instead of the nodes.
     step_requests, step_sums : what the steps ask for themselves, and the answers.
     stored_scales : (N,) the factors on the stored updates, if there are any.
     rate : the server's learning rate.
     coefficients : the weights of the clients' updates in `update`; None if it is not linear in them.
+    notes : what a step keeps between two points of the round, by the step's name.
     reports : what the steps measured, by the step's name.
     """
 
@@ -67,9 +70,11 @@ class ServerRound:
     instructions: ClientInstructions = NO_INSTRUCTIONS
     stored_scales: Vector | None = None
     sums: Sums = field(default_factory=dict)
+    exact_sums: Sums = field(default_factory=dict)
     step_sums: Sums = field(default_factory=dict)
     update: Vector | None = None
     coefficients: ClientUpdateCoefficients | None = None
+    notes: dict[str, Any] = field(default_factory=dict)
     reports: dict[str, StepReport] = field(default_factory=dict)
 
 

@@ -331,6 +331,7 @@ class RuleStrategy(ServerStrategy):
         )
         rule_sums, correction_sums = plan.split_rule_and_correction_sums(sums)
         round.sums = self._add_server_terms_to_update_sums(rule_sums, round.invited, received)
+        round.exact_sums = round.sums
         round.step_sums = {name: sums[name] for name in round.step_requests}
         for step in self.steps:
             step.before_rule(round)

@@ -23,7 +23,7 @@ MAX_LABEL_LENGTH = 60
 """Run and strategy names are cut to this many characters in Prometheus labels."""
 GAUGES = (
     "test_accuracy", "test_loss", "train_loss", "update_variance", "cohort_size", "memory_age_mean",
-    "consensus_distance", "node_accuracy_mean",
+    "consensus_distance", "node_accuracy_mean", "sampling_variance",
 )  # fmt: skip
 TRAFFIC = ("bytes_down", "bytes_up", "bytes_exchanged")
 LABELS = ["run", "name", "strategy", "seed"]

@@ -184,12 +184,13 @@ def test_long_rows_are_added_with_the_bits_of_one_einsum(count):
     assert add_weighted_rows(term / 3, weights, rows).tobytes() == (term / 3 + term).tobytes()
 
 
-def test_turning_off_update_variance_halves_the_sums_and_keeps_the_model():
+def test_turning_off_update_variance_saves_two_sums_and_keeps_the_model():
     with_metric = fedsim.run(SCENARIO, out="with/run")
     without = fedsim.run(SCENARIO | {"evaluate": {"update_variance": False}}, out="without/run")
     for key in ("params_sha256", "scenario_hash"):
         assert without.summary[key] == with_metric.summary[key]
     first, second = (run.rounds.groupby("metric")["value"].sum() for run in (with_metric, without))
-    assert ("update_variance" in first, "update_variance" in second) == (True, False)
+    for name in ("update_variance", "sampling_variance"):
+        assert (name in first, name in second) == (True, False)
     size = 65 * 400 + 401 * 10
-    assert first["wire_bytes"] - second["wire_bytes"] == 8 * size * first["messages"] / 2
+    assert first["wire_bytes"] - second["wire_bytes"] == 8 * (2 * size + 1) * first["messages"] / 2

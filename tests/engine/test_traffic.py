@@ -19,6 +19,7 @@ SCENARIO: dict[str, Any] = {
     "client": {"local_steps": 1, "batch_size": 8, "lr": 0.1},
     "participation": {"kind": "schedule", "cohorts": [[0, 1, 2, 3, 4, 5], [0, 3, 6], []]},
     "strategy": {"name": "fedavg"},
+    "evaluate": {"update_variance": False},
 }
 ENGINE = {"kind": "serial", "nodes": 3}
 BUSY = [3, 1, 0]
@@ -37,7 +38,7 @@ def _measured(run: fedsim.Run) -> tuple[list[float], list[float]]:
     return messages, sent
 
 
-@pytest.mark.parametrize(("name", "sums"), [("fedavg", 1), ("fedstale", 3)])
+@pytest.mark.parametrize(("name", "sums"), [("fedavg", 1), ("fedstale", 2)])
 def test_messages_and_bytes_match_formula(name: str, sums: int, tmp_path: Path) -> None:
     known = {"probabilities": [0.5] * 12} if name == "fedstale" else {}
     run = fedsim.run(SCENARIO | {"strategy": {"name": name, **known}, "engine": ENGINE}, out=tmp_path / "run")

@@ -62,6 +62,11 @@ def test_resumed_deployment_equals_an_unbroken_one_and_its_replay(rule, options,
     assert json.loads((out / "summary.json").read_text())["schedule_hash"] == run.summary["schedule_hash"]
     for name in ["cohort_size", "update_variance", *(["memory_age_mean"] if rule == "fedvarp" else [])]:
         assert read_column(out, name) == pytest.approx(read_column(run.folder, name), abs=1e-5)
+    deployed, replayed = json.loads((out / "summary.json").read_text()), run.summary
+    if rule == "median":
+        assert deployed["sampling_variance"] == replayed["sampling_variance"]
+    elif options.get("probabilities", "estimated") == "estimated":  # Both then use the observed rates.
+        assert deployed["sampling_variance"]["mean"] == pytest.approx(replayed["sampling_variance"]["mean"], rel=1e-4)
 
 
 def test_names_keep_their_places_after_a_resume(out):

@@ -266,7 +266,7 @@ def _build_experiment_components(
     experiment = Experiment(
         scenario, data, process, population, clock, inputs, server_examples=server_examples, first_format=first_format
     )
-    experiment = apply_budget(experiment)
+    experiment = apply_budget(replace(experiment, began_before_release_0_6=began_before_format(5)))
     if scenario.stop is not None and scenario.stop.metric is not None:
         reason = explain_missing_metric(experiment, scenario.stop.metric)
         if reason is not None:

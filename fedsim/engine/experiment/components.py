@@ -61,6 +61,7 @@ from fedsim.engine.experiment import uplink_compression as compression
 from fedsim.engine.experiment.async_arrival_schedule import build_arrival_schedule
 from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_client_evaluation
 from fedsim.engine.experiment.message_sizes import build_message_account
+from fedsim.engine.experiment.sampling_variance import plan_sampling_variance
 from fedsim.engine.experiment.task_choice import TaskChoice
 from fedsim.metrics import Fact
 from fedsim.models.lora import find_lora
@@ -89,6 +90,7 @@ from fedsim.server.gossip import GossipStrategy
 from fedsim.server.lora import LoraServer
 from fedsim.server.model import ServerModel
 from fedsim.server.probe import BiasVarianceProbe
+from fedsim.server.sampling_variance import EstimateSamplingVariance
 from fedsim.server.steps import AggregationStep
 from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.gossip import Gossip
@@ -119,6 +121,7 @@ class Experiment:
         such a run, these are the scalars that were uploaded. Otherwise None.
     server_examples : the examples that the server holds, if any.
     training_limits : the most jobs that a buffered server may give each client, if there is a limit.
+    began_before_release_0_6 : whether this is a stored run from before `sampling_variance`, which keeps its columns.
     first_format : the format of the run folder in which a stored run began. None for a new run.
 
     Examples
@@ -139,6 +142,7 @@ class Experiment:
     recorded_scalars: RecordedScalars | None = None
     server_examples: Examples | None = None
     training_limits: Ids | None = None
+    began_before_release_0_6: bool = False
     first_format: int | None = None
 
     def began_before_format(self, version: int) -> bool:
@@ -245,6 +249,7 @@ class Experiment:
             "attack": scenario.attack is not None,
             "backdoor": scenario.attack is not None and "attack_success_rate" in scenario.attack.reported_metrics,
             "robust": isinstance(scenario.strategy.rule, RobustRule),
+            "sampling": self.gossip_settings is None and not self.began_before_release_0_6,
             "probe": scenario.probe is not None,
             "privacy": getattr(scenario.effective_privacy, "delta", None) is not None,
             "checkpoints": scenario.checkpoint is not None,
@@ -548,7 +553,14 @@ class Experiment:
             steps.append(noise)
         if self.lora_adapters is not None:
             steps.append(LoraServer(self.lora_adapters))
+        if isinstance(self.sampling_variance, AggregationStep):
+            steps.append(self.sampling_variance)
         return tuple(steps)
+
+    @cached_property
+    def sampling_variance(self) -> EstimateSamplingVariance | str | None:
+        """The step that estimates this metric, the reason why none does, or None if the run has no such metric."""
+        return plan_sampling_variance(self)
 
     def create_server_strategy(self, environment: ParticipationSimulator) -> ServerStrategy:
         """Create the server's strategy object, which runs a fedsim rule, clustered FL or a built-in Flower strategy."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from fedsim.engine.experiment.components import Experiment
 from fedsim.metrics import list_reported_metrics
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import FACTS
 from fedsim.metrics.registry import MAIN_METRICS, find_metric, get_metric_definition, is_custom_metric
 from fedsim.scenario.plugins import find_plugins
@@ -19,6 +20,8 @@ def explain_missing_metric(experiment: Experiment, name: str) -> str | None:
     assert metric is not None, f"{name}: is not a metric"
     if is_custom_metric(name) and "told" in metric.when and find_plugins(experiment.scenario):
         return None
+    if name == SAMPLING_VARIANCE and isinstance(reason := experiment.sampling_variance, str):
+        return f"{name} is never measured in this run: {reason}"
     tag = name.partition(".")[2]
     if metric.tagged != bool(tag):
         correct = f"{metric.name}.TAG" if metric.tagged else metric.name

@@ -2,27 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, TypeVar
 
 from fedsim.attacks.base import ReportAttack
 from fedsim.core import EvaluationHook, Examples, ServerContext
-from fedsim.metrics.registry import METRICS, accept_metric_names, is_custom_metric
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.registry import METRICS, accept_metric_names, is_built_in_metric, is_custom_metric
 from fedsim.metrics.rounds_csv import RoundsCsvWriter
 from fedsim.plugins.errors import PluginError
 from fedsim.plugins.extension_point import PluginConfig
 
+T = TypeVar("T")
+
 RULE = "the strategy"
+REPLACEABLE = frozenset({SAMPLING_VARIANCE})
+"""The metrics that every run gained after users could return their own. A user's metric of that name wins."""
+REPLACED = "replaced_metrics"
+"""The key in a loop's latest results of those that the user's code has returned."""
 
 
 class PluginMetrics:
     """Gives each returned metric a column of rounds.csv, and rejects a name that has another source.
 
-    `declared` holds the names that the rule reports before training, which have their columns already.
+    `declared` holds the names that the rule reports before training, which have their columns already. `get_results`
+    returns the loop's latest results, which checkpoints save.
     """
 
-    def __init__(self, csv: RoundsCsvWriter, declared: Iterable[str]) -> None:
+    def __init__(
+        self, csv: RoundsCsvWriter, declared: Iterable[str], get_results: Callable[[], dict[str, Any]]
+    ) -> None:
         self._csv = csv
-        self._sources = {name: "fedsim" for name in csv.planned_columns if not is_custom_metric(name)}
+        self._get_results = get_results
+        self._sources = {name: "fedsim" for name in csv.planned_columns if not _is_own(name)}
         # A clustered strategy adds its own metrics to those of its rule.
         own = {*declared, *(name for name, metric in METRICS.items() if "clusters" in metric.when)}
         self._sources |= {name: RULE for name in own if name in self._sources}
@@ -30,6 +42,11 @@ class PluginMetrics:
     def accept(self, metrics: Mapping[str, float], source: str = RULE) -> None:
         """Prepare the run's outputs for these metrics."""
         for name in metrics:
+            if name in REPLACEABLE and name not in (replaced := self._get_results().get(REPLACED, [])):
+                self._get_results()[REPLACED] = [*replaced, name]
+                # A stored run may have the user's values there.
+                if name in self._csv.planned_columns and is_built_in_metric(name):
+                    self._csv.clear_column(name)
             if "." in name or self._sources.get(name) == source:
                 continue
             if name in self._sources:
@@ -37,6 +54,15 @@ class PluginMetrics:
             self._sources[name] = source
             accept_metric_names([name])
             self._csv.add_columns({name})
+
+    def select_own(self, metrics: Mapping[str, float]) -> dict[str, float]:
+        """Return those of a rule's metrics that fedsim does not define."""
+        return {name: value for name, value in metrics.items() if _is_own(name)}
+
+    def drop_replaced(self, reports: Mapping[str, T]) -> dict[str, T]:
+        """Return the reports of the server's steps, without those whose name the user has taken."""
+        replaced = self._get_results().get(REPLACED, ())
+        return {name: report for name, report in reports.items() if name not in replaced}
 
     def run_hooks(
         self, hooks: Iterable[EvaluationHook], server: ServerContext, test: Examples | None
@@ -52,3 +78,7 @@ class PluginMetrics:
                 self.accept({name: reported[name] for name in undeclared}, "the attack")
             metrics |= reported
         return metrics
+
+
+def _is_own(name: str) -> bool:
+    return name in REPLACEABLE or is_custom_metric(name)

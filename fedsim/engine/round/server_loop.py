@@ -30,7 +30,6 @@ from fedsim.engine.round.traffic import record_traffic
 from fedsim.engine.round.unchanged_model import find_server_pause
 from fedsim.metrics.events import Notice, Vectors
 from fedsim.metrics.metric import Round
-from fedsim.metrics.registry import is_custom_metric
 from fedsim.participation.buffered.simulator import AsyncParticipationSimulator
 from fedsim.participation.buffered.statistics import summarize_staleness
 from fedsim.server.base import RoundResult, ServerState, ServerStrategy
@@ -194,14 +193,15 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         )
         selection = self.selection.observe(self.progress.selection, attendance, outcome)
         self._progress = TrainingState(round, server, totals, compared_rule_states, selection)
+        self._rule_metrics = outcome.diagnostics.values
+        if self._rule_metrics:
+            self._plugin_metrics.accept(self._rule_metrics)
+        outcome = replace(outcome, reports=self._plugin_metrics.drop_replaced(outcome.reports))
         # In params (d + b,) the buffers follow the parameters. Norms exclude them.
         values = compute_round_metrics(
             outcome, totals, traffic, attendance, rule, population, server.params[: self.experiment.trainer.layout.size]
         )
         values |= attacked
-        self._rule_metrics = outcome.diagnostics.values
-        if self._rule_metrics:
-            self._plugin_metrics.accept(self._rule_metrics)
         if server.in_flight is not None:
             values["model_versions"] = float(len(server.in_flight.versions))
         every = self.experiment.scenario.memory.audit
@@ -274,7 +274,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
     @cached_property
     def _plugin_metrics(self) -> PluginMetrics:
         declared = self.experiment.compute_initial_rule_metrics()[1].values
-        return PluginMetrics(self.csv, declared)
+        return PluginMetrics(self.csv, declared, lambda: self.latest_results)
 
     @cached_property
     def _host_evaluation(self) -> EvaluationOnWorkers:
@@ -314,7 +314,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         from_hooks = self._plugin_metrics.run_hooks(self.experiment.evaluation_hooks, server, self.experiment.data.test)
         from_hooks |= summarize_robustness(self.progress.totals, population, round)
         from_hooks |= self.selection.summarize()
-        from_rule = {name: value for name, value in self._rule_metrics.items() if is_custom_metric(name)}
+        from_rule = self._plugin_metrics.select_own(self._rule_metrics)
         personal_seconds = perf_counter() - personal_start
 
         def run_evaluation() -> EvaluationResult:

@@ -32,10 +32,12 @@ from fedsim.engine.checkpoint.location import locate_checkpoints
 from fedsim.engine.checkpoint.storage import VerifiedCheckpoint, find_newest_checkpoint, write_checkpoint
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.client_evaluation import ServerModels
+from fedsim.engine.experiment.sampling_variance import summarize_sampling_variance
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
 from fedsim.engine.round.loop import AnyRoundLoop, RunState, noop_round_phase_callback
 from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
+from fedsim.engine.round.plugin_metrics import REPLACED
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.engine.run.client_models import write_client_models
@@ -72,6 +74,7 @@ from fedsim.engine.run.run_description import (
 )
 from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, list_csv_columns, list_reported_metrics
 from fedsim.metrics.declarations import record_declarations
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.registry import find_metric, list_custom_directions
@@ -564,6 +567,7 @@ class RunSession:
         gave_up = loop and stop and loop.early_stopping.is_stopping_for_lack_of_progress(stop, self.completed_rounds)
         sizes = experiment.data.num_examples
         library = experiment.native_library
+        has_built_in = loop is not None and SAMPLING_VARIANCE not in loop.latest_results.get(REPLACED, ())
         better = list_custom_directions(loop.latest_results["final"] if loop else ())
         return {
             "status": status,
@@ -594,6 +598,7 @@ class RunSession:
             **({"judged": dict(per_client.description)} if (per_client := experiment.client_evaluation) else {}),
             **(loop.privacy.summarize(loop.last_round) if loop else {}),
             "probe": loop.latest_results["probe"] if loop else {},
+            **(summarize_sampling_variance(experiment, self.folder.path / ROUNDS_FILE) if has_built_in else {}),
             **(
                 {"staleness": loop.latest_results["staleness"]} if loop and loop.latest_results.get("staleness") else {}
             ),

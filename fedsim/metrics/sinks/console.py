@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.metrics.declarations import is_shown, select_metrics
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import METRICS, get_display_name, get_metric_or_placeholder
+from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.tenths import collect_tenths, is_tenth
 from fedsim.metrics.validity import NOT_MEASURED, is_global_model_untrained, is_measured
@@ -222,6 +224,9 @@ def format_run_result(
         if "dp_epsilon_by_tenth.1" not in final:
             table |= describe_epsilon_by_probability(privacy)
     totals = _select_numeric_metrics(latest)
+    if section := get_section(end.summary):
+        table |= _describe_variance_and_bias(section, totals | final)
+        totals.pop(SAMPLING_VARIANCE, None)
     for name in reversed(select_metrics(totals.keys() - final.keys(), "terminal")):
         if not is_tenth(name):
             table[get_display_name(name)] = f"{totals[name]:,.8g}" if is_measured(name, end.summary) else NOT_MEASURED
@@ -249,6 +254,20 @@ def format_run_result(
     if "run" in table:  # other commands accept the id or the name, and the name may be long
         table["run"] = shorten_text(table["run"], TERMINAL_WIDTH - len("    ") - width)
     return lines + [f"  {name:<{width}}  {value}" for name, value in table.items()] + _format_tenths(final)
+
+
+def _describe_variance_and_bias(section: Mapping[str, Any], latest: Mapping[str, float]) -> dict[str, str]:
+    title = get_display_name(SAMPLING_VARIANCE)
+    if "consensus_distance" in latest:
+        return {}
+    if "missing" in section:
+        rows = {title: f"{NOT_MEASURED}: {section['missing']}"}
+    else:
+        first, last = section["rounds"]
+        rows = {title: f"{float(section['mean']):.3g}, mean over rounds {first} to {last}"}
+    if "objective_tv" in latest:
+        rows["bias of the weights"] = f"{latest['objective_tv']:.3g}"
+    return rows
 
 
 def _is_hidden(name: str) -> bool:
