@@ -43,6 +43,9 @@ CASES = {
     "decay": {"strategy": {"name": "fedvarp"}, "client": {"local_steps": 2, "lr_decay": 0.9}},
     "fedprox": {"strategy": {"name": "fedprox", "server_optimizer": {"kind": "adam"}, "server_lr": 0.01}},
 }
+# Only a buffered server trains the clients that will crash. Lanes of several clients would then differ, and so may
+# their rounding.
+CRASHES = {"faults": {"crash": 0.2, "nan": 0.2}, "on_client_error": "drop", "client": DIGITS["client"] | {"lane": 1}}
 
 
 def read_results(run):
@@ -59,13 +62,15 @@ def read_results(run):
             ("fedvarp", "ca2fl", {"uplink": {"codec": "qsgd"}}),
             ("mifa", "ace", {"client": {"local_steps": 2, "lane": 1}}),
             ("fedavg", "fedavg", {"client": {"local_steps": 2, "momentum": 0.5, "lr_decay": 0.9}}),
-            ("fedstale", "fedstale", {"faults": {"crash": 0.2, "nan": 0.2}, "on_client_error": "drop"}),
+            ("fedstale", "fedstale", {"faults": {"nan": 0.2}, "on_client_error": "drop"}),
+            ("fedstale", "fedstale", CRASHES),
             ("scaffold", "scaffold", {}),
             ("fedar", "fedar", {}),
         ],
         0,
         1,
         4,
+        5,
     ),
 )
 def test_zero_delay_equals_synchronous_training(synchronous, buffered, more, tmp_path):

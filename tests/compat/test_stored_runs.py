@@ -20,6 +20,7 @@ import pytest
 
 import fedsim
 from fedsim.analysis.frames import read_rounds_csv
+from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.core.errors import InputsChangedError
 from fedsim.metrics import METRICS
 from fedsim.metrics.spool import UndeliveredEventFile
@@ -35,7 +36,8 @@ GOSSIP_COUNTS = ["bytes_up", "bytes_down", "bytes_exchanged", "messages"]
 """The metrics that release 0.3 counted differently; see Numerics in the changelog."""
 ROUNDING = re.compile(
     r"params_sha256: was|params\.npz: \S+ differs|round \d+, \S+: was \S+, is \S"
-    r"|\S+ of the checkpoint: (\S+ differs|the hash was \w{64}, but is \w{64} in the repeated run)"
+    r"|clients\.npy: the clients' models differ"
+    r"|[^:]+ of the checkpoint: ([^:]+ differs|the hash was \w{64}, but is \w{64} in the repeated run)"
 )
 """The differences that another processor may cause."""
 
@@ -55,7 +57,11 @@ this_machine = cache(fingerprint)
 
 
 def is_bitwise(name: str) -> bool:
-    return name in EXACT or json.loads(Path("machine.json").read_text())["fingerprint"] == this_machine()
+    # Processors of one name may differ in their vectors, and the fingerprint's few operations need not show that.
+    stored, here = json.loads(Path("runs/exact/summary.json").read_text())["machine"], set_reproducible_numerics()
+    has_same_code = all(stored[key] == here[key] for key in ("cpu_capability", "mkl_cbwr"))
+    fingerprint = json.loads(Path("machine.json").read_text())["fingerprint"]
+    return name in EXACT or (has_same_code and fingerprint == this_machine())
 
 
 def assert_verifies(name: str, **options: int) -> None:
