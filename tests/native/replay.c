@@ -7,6 +7,8 @@
 
 typedef void Function(void *call);
 Function fedsim_forward, fedsim_backward, fedsim_differentiate, fedsim_descend, fedsim_train;
+int fedsim_choose_vectors(int wants_wide);
+const char *fedsim_name_vectors(void);
 
 enum { MAX_BLOCKS = 1024 };
 
@@ -20,6 +22,7 @@ int main(void) {
     Function *const functions[] = {fedsim_forward, fedsim_backward, fedsim_differentiate, fedsim_descend, fedsim_train};
     static char *blocks[MAX_BLOCKS];
     static size_t sizes[MAX_BLOCKS];
+    if (fedsim_choose_vectors(1) || fputs(fedsim_name_vectors(), stderr) < 0) return 1;
     for (size_t calls = read_number(); calls; calls--) {
         Function *function = functions[read_number()];
         size_t count = read_number();

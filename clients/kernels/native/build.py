@@ -33,6 +33,8 @@ FLAGS = (
     "-fvisibility=hidden",
 )
 AVX2_FLAGS = ("-mavx2", "-mfma")
+WIDE_FLAGS = ("-mavx512f",)
+"""The flags for the second compilation of the sources that include wide.h, which explains it."""
 PORTABLE_FLAGS = ("-DFEDSIM_PORTABLE", "-DFEDSIM_SMALL_CODE", "-O2")
 
 
@@ -60,8 +62,13 @@ def find_compiler() -> list[str]:
     return shlex.split(os.environ.get("CC") or installed)
 
 
-def compile_sources(command: Sequence[str], target: Path, link: Sequence[str] = ("-shared",)) -> None:
-    """Compile the sources in parallel with `command`, and link them into `target`, which appears only when whole."""
+def compile_sources(
+    command: Sequence[str], target: Path, link: Sequence[str] = ("-shared",), wide: Sequence[str] | None = None
+) -> None:
+    """Compile the sources in parallel with `command`, and link them into `target`, which appears only when whole.
+
+    With the flags `wide`, the target also gets the functions for wide vectors.
+    """
 
     def run(*arguments: str | Path) -> None:
         try:
@@ -71,19 +78,28 @@ def compile_sources(command: Sequence[str], target: Path, link: Sequence[str] = 
         except subprocess.CalledProcessError as error:
             raise BuildError(f"the C compiler {command[0]} failed\n{error.stderr}".strip()) from error
 
+    sources = sorted(SOURCES.glob("*.c"))
+    units: list[list[str | Path]] = [[source] if wide is None else [source, "-DFEDSIM_HAS_WIDE"] for source in sources]
+    if wide is not None:
+        units += [[source, "-DFEDSIM_WIDE", *wide] for source in sources if b'#include "wide.h"' in source.read_bytes()]
     with tempfile.TemporaryDirectory(dir=target.parent, prefix=".build") as name:
-        objects = {source: Path(name, f"{source.stem}.o") for source in sorted(SOURCES.glob("*.c"))}
+        objects = [Path(name, f"{number}.o") for number in range(len(units))]
         with ThreadPoolExecutor(os.cpu_count()) as pool:
-            list(pool.map(lambda source: run("-c", source, "-o", objects[source]), objects))
-        run(*link, *objects.values(), "-lm", "-o", Path(name, target.name))
+            list(pool.map(lambda unit, path: run("-c", *unit, "-o", path), units, objects))
+        run(*link, *objects, "-lm", "-o", Path(name, target.name))
         Path(name, target.name).replace(target)
 
 
 def build_library(folder: Path = FOLDER, *, portable: bool = False) -> Path:
     """Build the library for this kind of processor in `folder`, and remove stale builds."""
     target = folder / name_library(hash_sources())
-    flags = AVX2_FLAGS if platform.machine().lower() in ("x86_64", "amd64") else ()
-    compile_sources([*find_compiler(), *FLAGS, *(PORTABLE_FLAGS if portable else flags)], target)
+    command = [*find_compiler(), *FLAGS]
+    if portable:
+        compile_sources([*command, *PORTABLE_FLAGS], target)
+    elif platform.machine().lower() in ("x86_64", "amd64"):
+        compile_sources([*command, *AVX2_FLAGS], target, wide=WIDE_FLAGS)
+    else:
+        compile_sources(command, target)
     for stale in set(folder.glob(name_library("*"))) - {target}:
         stale.unlink()
     return target

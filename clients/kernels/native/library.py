@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import logging
 import os
 from functools import cache
 
@@ -11,6 +12,8 @@ from fedsim.clients.kernels.native import build
 VERSION = "1"
 """How the library and `lowering` round. Any change of a result's bits needs a new version."""
 BUILD_COMMAND = "python -m fedsim.clients.kernels.native.build"
+
+log = logging.getLogger(__name__)
 
 
 @cache
@@ -27,6 +30,13 @@ def _open() -> ctypes.CDLL | str:
         return f"the native library cannot be loaded ({error}); run `{BUILD_COMMAND}`"
     if not is_supported:
         return f"this processor lacks the AVX2 of the native library; `{BUILD_COMMAND} --portable` builds a slow one"
+    if library.fedsim_choose_vectors(os.environ.get("FEDSIM_AVX512") != "0"):
+        log.warning(
+            "the native library uses AVX2, because a matrix product with AVX-512 gave other bits on this machine; "
+            "rebuild it with another compiler (CC=... %s), or set FEDSIM_AVX512=0",
+            BUILD_COMMAND,
+        )
+    library.fedsim_name_vectors.restype = ctypes.c_char_p
     library.fedsim_scratch_size.restype = ctypes.c_int64
     library.fedsim_sum_squares.restype = ctypes.c_double
     library.fedsim_sum_squares.argtypes = [ctypes.c_void_p, ctypes.c_int64]
@@ -45,6 +55,11 @@ def find_library_problem() -> str | None:
 def describe_library() -> str | None:
     """Return the library's version, or None if this process cannot use it."""
     return None if find_library_problem() else VERSION
+
+
+def describe_vectors() -> str | None:
+    """Return the instructions that the library uses, such as AVX-512, or None if this process cannot use it."""
+    return None if find_library_problem() else str(load_library().fedsim_name_vectors().decode())
 
 
 def load_library() -> ctypes.CDLL:

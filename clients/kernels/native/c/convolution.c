@@ -28,7 +28,7 @@ static Plan measure(const Layer *layer) {
     p.x_row = round_up(most((columns - 1) * k->column_stride + k->width, k->left + layer->x.width) * p.in, LANES);
     p.x_image = p.x_rows * p.x_row;
     /* Filters that exceed the cache must serve more tiles each time that they are read. */
-    p.tiles = p.channels * p.out > 1024 ? 48 : 18;
+    p.tiles = p.channels * p.out > 1024 ? MAX_TILES : 18;
     p.group = least(layer->planned_batch, most(1, p.tiles * TILE * TILE / (rows * columns)));
     return p;
 }
@@ -252,7 +252,7 @@ static void backward_range(const Call *call, const Plan *p, Index start, Index e
         if (!is_winograd && needs_dx) direct_add_input_gradient(p, dz, count);
         if (needs_dx) crop_gradients(p, first, count);
     }
-    if (is_winograd && dw_from_dz) winograd_finish_weight_gradient(p);
+    if (is_winograd && dw_from_dz) winograd_restore_filters(p);
     deliver_gradients(call, p, start);
 }
 

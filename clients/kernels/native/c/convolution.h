@@ -5,9 +5,10 @@
 
 #include "matrix.h"
 
-#define TILE ((Index)4)     /* The side of a Winograd tile of z, and the height of a band of z. */
-#define STRIP ((Index)16)   /* So many filters are updated at a time. */
-#define PATCHES ((Index)48) /* The direct algorithm computes the gradients of so many patches at a time. */
+#define TILE ((Index)4)       /* The side of a Winograd tile of z, and the height of a band of z. */
+#define STRIP ((Index)16)     /* So many filters are updated at a time. */
+#define PATCHES ((Index)48)   /* The direct algorithm computes the gradients of so many patches at a time. */
+#define MAX_TILES ((Index)48) /* At most so many Winograd tiles are processed at a time. */
 
 typedef struct {
     const Layer *layer;
@@ -35,6 +36,14 @@ typedef struct {
     Index u_plane, v_plane, m_plane, size;
 } Plan;
 
+/* Some consecutive tiles of a group. */
+typedef struct {
+    Index count;
+    struct {
+        Index image, top, left;
+    } at[MAX_TILES];
+} Tiles;
+
 /* Apply the ReLU to one vector of z + bias, and store it at `at` in y. */
 INLINE void finish_pixel(const Layer *layer, Index at, Vec z) {
     prefetch(layer->y.values, at + AHEAD);
@@ -60,6 +69,9 @@ void direct_add_weight_gradient(const Plan *plan, const float *dz, Index count);
 void direct_add_input_gradient(const Plan *plan, const float *dz, Index count);
 void winners_add_weight_gradient(const Plan *plan, Index first, Index count);
 
+/* dw += each of `count` terms times the patch of the image x that starts at its entry of `term_offsets`. */
+void add_patches(const Plan *p, const float *terms, Index count, const float *x, float *dw);
+
 void rows_prepare_forward(const Plan *plan);
 void rows_forward(const Plan *plan, Index first, Index count);
 
@@ -67,4 +79,10 @@ void winograd_prepare_forward(const Plan *plan);
 void winograd_forward(const Plan *plan, Index first, Index count);
 void winograd_prepare_backward(const Plan *plan);
 void winograd_backward(const Plan *plan, const float *dz, Index first, Index count, bool needs_dw);
-void winograd_finish_weight_gradient(const Plan *plan);
+
+void winograd_transform_filters(const Plan *p, Index rows, Index width);
+void winograd_restore_filters(const Plan *p);
+void winograd_transform_images(const Plan *p, const Tiles *tiles);
+void winograd_restore_images(const Plan *p, const Tiles *tiles);
+void winograd_transform_outputs(const Plan *p, const Tiles *tiles, const float *dz);
+void winograd_restore_outputs(const Plan *p, const Tiles *tiles, Index first);

@@ -3,7 +3,8 @@
 
 #include "network.h"
 
-/* c[i][j] = the sum over k, in order, of a[i][k] b[k][j]. `columns` is a multiple of LANES, and `depth` is positive. */
+/* c[i][j] = the sum over k, in order, of a[i][k] b[k][j]. `columns` is a multiple of NARROW, and `depth` is positive.
+ */
 typedef struct {
     Index rows, columns, depth;
     const float *a;
@@ -19,6 +20,9 @@ typedef struct {
 } Product;
 
 void multiply(const Product *product);
+
+/* The columns from `first` to `end` of a product whose b fits the cache. */
+void multiply_tiles(const Product *p, Index first, Index end);
 
 /* to[j][i] = from[i][j]. With `pads`, the rows of `to` are filled with zeros to whole vectors. */
 void transpose(Index rows, Index columns, const float *from, Index from_row, float *to, Index to_row, bool pads);

@@ -1,4 +1,5 @@
 /* Vectors of eight floats for AVX2, NEON and any other processor. Each operation gives the same bits on all three.
+ * Some sources are also compiled with vectors of 16 floats, as wide.h explains.
  * Only `mad` fuses a product with a sum, so the library must be built with -ffp-contract=off. */
 #pragma once
 
@@ -15,7 +16,19 @@
 
 typedef int64_t Index;
 
-#define LANES ((Index)8)
+#define NARROW ((Index)8)
+#define WIDE ((Index)16)
+#ifdef FEDSIM_WIDE
+#define LANES WIDE
+#else
+#define LANES NARROW
+#endif
+/* The groups of eight lanes in a vector. */
+#define EIGHTS (LANES / NARROW)
+
+/* Whether wide vectors are in use. This is the library's only state, and it changes no result. */
+extern bool uses_wide;
+
 #define FOR(i, n) for (Index i = 0; i < (n); i++)
 #define FOR_VECTORS(i, n) for (Index i = 0; i < (n); i += LANES)
 #define ROLLED(i, n) _Pragma("GCC unroll 1") FOR (i, n)
@@ -32,18 +45,22 @@ typedef int64_t Index;
 #define UNROLL(i, n) _Pragma("GCC unroll 12") FOR (i, n)
 #endif
 
-#if defined(__AVX2__) && defined(__FMA__) && !defined(FEDSIM_PORTABLE)
-#include "vector_avx2.h"
-#elif defined(__aarch64__) && !defined(FEDSIM_PORTABLE)
-#include "vector_neon.h"
-#else
-#include "vector_portable.h"
-#endif
-
 INLINE Index least(Index a, Index b) { return a < b ? a : b; }
 INLINE Index most(Index a, Index b) { return a > b ? a : b; }
 INLINE Index divide_up(Index a, Index b) { return (a + b - 1) / b; }
 INLINE Index round_up(Index a, Index b) { return divide_up(a, b) * b; }
+
+#if defined(FEDSIM_PORTABLE) || (defined(FEDSIM_WIDE) && defined(FEDSIM_EMULATES_WIDE))
+#include "vector_portable.h"
+#elif defined(FEDSIM_WIDE)
+#include "vector_avx512.h"
+#elif defined(__AVX2__) && defined(__FMA__)
+#include "vector_avx2.h"
+#elif defined(__aarch64__)
+#include "vector_neon.h"
+#else
+#include "vector_portable.h"
+#endif
 
 INLINE void clear(float *to, Index count) { memset(to, 0, (size_t)count * sizeof(float)); }
 INLINE void copy(float *to, const float *from, Index count) { memcpy(to, from, (size_t)count * sizeof(float)); }
@@ -76,7 +93,15 @@ INLINE void store_some(float *to, Vec a, Index count) {
     }
     float lanes[LANES];
     store(lanes, a);
-    if (count & 4) copy(to, lanes, 4);
-    if (count & 2) copy(to + (count & 4), lanes + (count & 4), 2);
+    count &= LANES - 1;
+    if (count & 8) copy(to, lanes, NARROW);
+    if (count & 4) copy(to + (count & 8), lanes + (count & 8), 4);
+    if (count & 2) copy(to + (count & 12), lanes + (count & 12), 2);
     if (count & 1) to[count - 1] = lanes[count - 1];
 }
+
+#ifndef FEDSIM_WIDE
+INLINE Vec repeat_eight(const float *from, Index count) { return load_some(from, count); }
+INLINE Vec load_eights(const float *const *rows, Index at, Index count) { return load_some(rows[0] + at, count); }
+INLINE void store_eights(float *to, __attribute__((unused)) Index stride, Vec a) { store(to, a); }
+#endif

@@ -3,6 +3,8 @@
 
 #include <immintrin.h>
 
+#define VECTOR_NAME "AVX2"
+
 typedef __m256 Vec;
 
 INLINE Vec splat(float x) { return _mm256_set1_ps(x); }

@@ -3,6 +3,8 @@
 
 #include <arm_neon.h>
 
+#define VECTOR_NAME "NEON"
+
 typedef struct {
     float32x4_t low, high;
 } Vec;
