@@ -13,6 +13,7 @@ import numpy as np
 from torch import nn
 
 import fedsim
+from benchmarks.report import circumstances
 from benchmarks.workloads import WORKLOADS
 from fedsim.clients import feature_cache
 
@@ -48,3 +49,4 @@ def compare_feature_cache(folder: Path, pairs: int) -> None:
 if __name__ == "__main__":
     with TemporaryDirectory() as name:
         compare_feature_cache(Path(name), pairs=3)
+    print(circumstances())

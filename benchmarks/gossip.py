@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 
 import fedsim
+from benchmarks.report import circumstances
 from fedsim.core import EnvironmentInfo, Layout
 from fedsim.graphs.topology import Regular
 from fedsim.strategies.gossip import merge
@@ -179,3 +180,4 @@ def main(arguments: list[str]) -> None:
 
 if __name__ == "__main__":
     main(sys.argv[1:])
+    print(circumstances())

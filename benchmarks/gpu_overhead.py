@@ -22,6 +22,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from benchmarks.report import circumstances
 from benchmarks.workloads import WORKLOADS
 from tests.gpu import simulated_cuda
 
@@ -90,3 +91,4 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+    print(circumstances())

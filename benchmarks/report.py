@@ -10,6 +10,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from fedsim.clients.kernels.native.library import describe_vectors
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 
 RESULTS = Path(__file__).with_name("results.md")
@@ -39,13 +40,13 @@ def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def circumstances() -> str:
-    """Describe the hardware, the software versions and the load average before the benchmark."""
+    """Describe the hardware, the software with the vectors that it uses, and the load average before the benchmark."""
     found = set_reproducible_numerics()
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     return (
         f"{found['processor']}, {os.cpu_count()} cores, {memory:.0f} GiB; Python {platform.python_version()}, torch "
         f"{found['torch']} ({found['cpu_capability']}, {found['threads']} thread); "
-        f"load {LOAD_AT_START:.1f}"
+        f"native library ({describe_vectors() or 'none'}); load {LOAD_AT_START:.1f}"
     )
 
 

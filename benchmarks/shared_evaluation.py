@@ -15,6 +15,7 @@ import numpy as np
 from torch import Tensor, nn
 
 import fedsim
+from benchmarks.report import circumstances
 
 TEST_EXAMPLES, SECONDS_PER_EXAMPLE = 8_000, 50e-6
 
@@ -60,3 +61,4 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+    print(circumstances())

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import fedsim
+from benchmarks.report import circumstances
 from fedsim.task.metrics.c_index import CIndex
 from fedsim.task.metrics.dice import Dice
 
@@ -120,3 +121,4 @@ if __name__ == "__main__":
         measure_dice_memory(size)
     for size in (10_000, 100_000, 1_000_000):
         time_c_index(size)
+    print(circumstances())

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import numpy as np
 
+from benchmarks.report import circumstances
 from benchmarks.workloads import WORKLOADS
 
 ROUNDS = {"W1": 100, "W2": 10, "W3": 3, "Q": 100}
@@ -74,3 +75,4 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+    print(circumstances())

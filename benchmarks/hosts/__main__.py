@@ -9,6 +9,7 @@ from pathlib import Path
 
 from benchmarks import hosts
 from benchmarks.hosts import cores, driver, sleeping
+from benchmarks.report import circumstances
 
 
 def main() -> None:
@@ -37,3 +38,4 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+    print(circumstances())

@@ -19,6 +19,8 @@ from typing import Any
 import numpy as np
 import yaml
 
+from benchmarks.report import circumstances
+
 HERE = Path(__file__).resolve().parents[2]
 STRATEGIES = ("fedvarp", "scaffold")
 _CODE = """
@@ -92,3 +94,4 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+    print(circumstances())

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from benchmarks import typical
+from benchmarks.report import circumstances
 from benchmarks.typical.memory import HERE, measure_peaks
 from benchmarks.typical.models import LeNet
 from benchmarks.typical.timing import measure
@@ -82,3 +83,4 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+    print(circumstances())
