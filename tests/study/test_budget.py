@@ -212,7 +212,7 @@ def test_search_stays_in_the_range_of_an_option(key, start, lower, upper):
         ("{budget: 9, entries: {stal: {beta: [1]}}}", "tune.entries.stal"),
         ("{budget: 9, entries: {plain: {beta: [1]}}}", "tune.entries.plain.beta"),
         ("{budget: 9, trials: {round: 1}}", "round"),
-        ("{budget: 9, metric: distance}", "tune.metric"),
+        pytest.param("{budget: 9, metric: distance}", "tune.metric", marks=pytest.mark.slow),
     ],
 )
 def test_mistakes_are_located_before_anything_runs(study, capsys, section, key):

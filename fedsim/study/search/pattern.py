@@ -7,16 +7,16 @@ they are executed. It has four stages:
 2. While all trials have diverged or score alike, as they do at chance, try much smaller and larger rates.
 3. Try the neighbors of the best point, first at a factor of 4 and then of 2. One direction trades the client's rate
    against the server's at a constant product, because good values lie along that ridge.
-4. Spend a quarter of the budget on further seeds for the best few points.
+4. Give the best few points further seeds. A sixth of the budget is kept for this, and it may take up to a third.
 
 A *point* has one number per axis. Its *scores* are one per seed; higher is better, and NaN means diverged.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import product
+from itertools import islice, product
 from math import inf, isfinite
 from typing import Literal
 
@@ -92,30 +92,31 @@ def propose(space: Space, scores: Scores, budget: int) -> list[Point]:
     >>> propose(space, {}, budget=24)
     [(0.1,), (0.025,), (0.4,)]
     >>> propose(space, {(0.1,): [0.6], (0.025,): [0.4], (0.4,): [0.8]}, budget=24)
-    [(1.6,), (0.2,), (0.8,)]
+    [(1.6,), (0.8,), (0.2,)]
     """
-    repeats = min(budget // 4, budget - len(space.grid))
+    reserved = 2 * round(budget / 12)
     # A batch has a fixed size, because the number of cores must not change the search.
-    room = min(max(2, budget // 8), budget - repeats - len(scores))
+    room = max(0, min(max(2, budget // 8), budget - reserved - len(scores)))
     if not scores and len(space.grid) > 1:
         return space.grid
     if not scores:
         (start,) = space.grid
-        return _keep_new(space, {}, [start, *_list_neighbors(space, start, {})])[:room]
+        return _take_new(space, {}, [start, *_list_neighbors(space, start, {})], room)
     if all(len(seeds) == 1 for seeds in scores.values()):
-        ladder = _keep_new(space, scores, _list_rungs(space, scores))
-        points = ladder or _keep_new(space, scores, _list_neighbors(space, _rank(scores)[0], scores))
-        if points[:room]:
-            return points[:room]
-    return _choose_repeats(scores, repeats, budget)
+        points = _take_new(space, scores, _list_rungs(space, scores), room)
+        points = points or _take_new(space, scores, _list_neighbors(space, _rank(scores)[0], scores), room)
+        if points:
+            return points
+    return _choose_repeats(scores, min(budget - len(scores), max(reserved, budget // 3)))
 
 
 def _rank(scores: Scores) -> list[Point]:
     return sorted(scores, key=lambda point: rank_scores(scores[point]), reverse=True)
 
 
-def _keep_new(space: Space, scores: Scores, points: Sequence[Point] | Iterator[Point]) -> list[Point]:
-    return [point for point in dict.fromkeys(points) if point not in scores and space.is_valid(point)]
+def _take_new(space: Space, scores: Scores, points: Iterable[Point], count: int) -> list[Point]:
+    new = (point for point in dict.fromkeys(points) if point not in scores and space.is_valid(point))
+    return list(islice(new, count))
 
 
 def _list_rungs(space: Space, scores: Scores) -> Iterator[Point]:
@@ -125,6 +126,7 @@ def _list_rungs(space: Space, scores: Scores) -> Iterator[Point]:
         return
     rates = space.find_axes("rate")
     for rung in range(1, 1 + (MAX_RUNGS if finite else len(scores) + 1)):
+        yield space.move(min(space.grid), dict.fromkeys(rates[:1], COARSE ** -(rung + 1)))
         yield space.move(min(space.grid), dict.fromkeys(rates, COARSE**-rung))
         if len(finite) == len(scores):
             yield space.move(max(space.grid), dict.fromkeys(rates, COARSE**rung))
@@ -145,49 +147,49 @@ def _list_moves(space: Space) -> Iterator[Move]:
 
 
 def _list_neighbors(space: Space, best: Point, scores: Scores) -> list[Point]:
-    """Return the neighbors of a point, except those that lie behind a worse one."""
-    moved = [space.move(best, move) for move in _list_moves(space)]
+    """Return the neighbors that do not lie behind a worse point. Those on an untried side come first."""
+    moves = sorted(_list_moves(space), key=lambda move: all(_is_tried(space, scores, best, *s) for s in move.items()))
+    moved = [space.move(best, move) for move in moves]
     moved = [point for point in moved if not any(_lies_between(other, best, point) for other in scores)]
     choices = [(*best[:k], value, *best[k + 1 :]) for k in space.find_axes("choice") for value in space.axes[k].starts]
-    return moved + choices
+    return [*moved[:2], *choices, *moved[2:]]
 
 
 def _lies_between(point: Point, start: Point, end: Point) -> bool:
-    return all(
-        x == a if a == b else x != a and min(a, b) <= x <= max(a, b) for x, a, b in zip(point, start, end, strict=True)
-    )
+    values = zip(point, start, end, strict=True)
+    return all(x == a if a == b else x != a and min(a, b) <= x <= max(a, b) for x, a, b in values)
 
 
-def _choose_repeats(scores: Scores, repeats: int, budget: int) -> list[Point]:
-    """Give two thirds of the repeats to the best points, and the rest to the better half of those."""
+def _is_tried(space: Space, scores: Scores, best: Point, k: int, factor: float) -> bool:
+    """Return whether a point was tried on one side of `best` in axis `k`, and at most a coarse step off elsewhere."""
+
+    def is_near(j: int, value: float) -> bool:
+        low, high = sorted((value, best[j]))
+        return low == high or (space.axes[j].kind != "choice" and high <= COARSE * low)
+
+    side = (point for point in scores if (point[k] - best[k]) * (factor - 1) > 0)
+    return any(all(j == k or is_near(j, value) for j, value in enumerate(point)) for point in side)
+
+
+def _choose_repeats(scores: Scores, repeats: int) -> list[Point]:
+    """Give the best points a second seed, and with a third of the repeats, the best of those a third."""
     left = repeats - sum(len(seeds) - 1 for seeds in scores.values())
-    ranked = [point for point in _rank(scores) if all(map(isfinite, scores[point]))]
-    chosen = ranked[: left if left < repeats else left - left // 3]
+    later = repeats // 3 if left == repeats and repeats >= 6 else 0
+    most = max(map(len, scores.values()))
+    finalists = [point for point in _rank(scores) if len(scores[point]) == most and all(map(isfinite, scores[point]))]
+    chosen = finalists[: left - later]
     # One point alone has no rival to be compared with.
     return chosen if len(chosen) > 1 else []
 
 
 def find_open_axes(space: Space, scores: Scores, best: Point) -> list[int]:
-    """Return the axes on which `best` is not bracketed.
-
-    A side is closed if the range ends there, or if a point on that side was tried whose other values are at most a
-    coarse step away.
-    """
+    """Return the numeric axes on which `best` is not bracketed, because a valid side was not tried."""
+    numeric = space.find_axes("rate", "number", "integer")
     if len(scores) > 1 and len({seeds[0] for seeds in scores.values()}) == 1:
-        return space.find_axes("rate", "number", "integer")
+        return numeric
 
     def is_closed(k: int, factor: float) -> bool:
         beyond = space.move(best, {k: factor})
-        if beyond == best or not space.is_valid(beyond):
-            return True
-        side = (point for point in scores if (point[k] - best[k]) * (factor - 1) > 0)
-        return any(
-            all(_is_near(space.axes[j], point[j], best[j]) for j in range(len(best)) if j != k) for point in side
-        )
+        return _is_tried(space, scores, best, k, factor) or beyond == best or not space.is_valid(beyond)
 
-    numeric = space.find_axes("rate", "number", "integer")
     return [k for k in numeric if not (is_closed(k, 1 / FINE) and is_closed(k, FINE))]
-
-
-def _is_near(axis: Axis, first: float, second: float) -> bool:
-    return first == second or (axis.kind != "choice" and max(first, second) <= COARSE * min(first, second))

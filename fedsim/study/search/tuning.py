@@ -44,7 +44,12 @@ class TuningCandidate:
     label: str
     values: Mapping[str, Any]
     tuning_scenario: Scenario
-    comparison_scenario: Scenario
+    untuned_scenario: Scenario
+
+    @cached_property
+    def comparison_scenario(self) -> Scenario:
+        """The method with these values, on all training data."""
+        return override(self.untuned_scenario, [*self.values.items(), ("validation", None)])
 
     @cached_property
     def inputs(self) -> tuple[HashedInputFile, ...]:
@@ -75,11 +80,10 @@ class MethodSearch:
         """Return the scenarios of a point, or raise ScenarioError."""
         if point not in self._candidates:
             values = self.name_values(point)
-            compared = override(self._scenario, [*values.items(), ("validation", None)])
             tried = override(self._scenario, [*values.items(), *self._trial.items()])
             name = f"{self._scenario.name}, {format_settings(values)}"[:200]
             tried = replace(tried, name=name, stop=remove_early_stopping_target(tried.stop))
-            self._candidates[point] = TuningCandidate(self.label, values, tried, compared)
+            self._candidates[point] = TuningCandidate(self.label, values, tried, self._scenario)
         return self._candidates[point]
 
     def _is_valid(self, point: Point) -> bool:
@@ -219,7 +223,7 @@ def build_tuning_grid(
     for label, search in searches.items():
         for point in search.space.grid:
             try:
-                search.build_candidate(point)
+                search.build_candidate(point).comparison_scenario  # noqa: B018
             except ScenarioError as error:
                 where = f"{request.name_option()} {format_settings(search.name_values(point))} ({label})"
                 problems.update({replace(p, file=where, line=1, column=0): None for p in error.problems})
