@@ -26,6 +26,7 @@ from annotated_types import Ge, Lt
 from fedsim.core.aggregation_requests import ClientDots, ClientRows, Dot, LinearSum, SumRequest, Sums, Vector
 from fedsim.core.attackers import Attackers
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL, ClientHooks, ClientInstructions
+from fedsim.core.client_names import ClientNames
 from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf
@@ -650,6 +651,8 @@ class EnvironmentInfo:
     """The base folder of the scenario's relative paths."""
     input_hash: str = ""
     """A hash of the scenario's input files. Empty if they have not been hashed."""
+    client_names: ClientNames = field(default=ClientNames(), kw_only=True)
+    """The names that the data give the clients, by which input files refer to them."""
 
     if TYPE_CHECKING:  # Names of release 0.2.
         content: str = input_hash

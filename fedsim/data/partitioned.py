@@ -12,6 +12,7 @@ from fedsim.core import Examples, ScenarioError, TargetSpec
 from fedsim.core.config.saved_scenarios import began_before_format
 from fedsim.core.data import Inputs, TargetArray
 from fedsim.core.model_input_fields import InputFields
+from fedsim.core.rng import Mask
 from fedsim.data.domains import ExampleDomains
 from fedsim.data.feature_shift import FeatureShift, rotate
 from fedsim.data.partitions.assignment import NO_CLIENT, Ints, group_examples_by_client, shuffle_examples_within_groups
@@ -47,6 +48,7 @@ class Partitioned:
     clean_y : the right labels, if `y` has label noise.
     shift : the rotation and the noise that are applied when a row of `x` is read.
     domains : the domain of each example, if there are several.
+    names_of_clients : the name of each client, if the data give them any.
 
     Examples
     --------
@@ -74,6 +76,7 @@ class Partitioned:
     clean_y: TargetArray | None = field(default=None, kw_only=True)
     shift: FeatureShift | None = field(default=None, kw_only=True)
     domains: ExampleDomains | None = field(default=None, kw_only=True)
+    names_of_clients: tuple[str, ...] | None = field(default=None, kw_only=True, metadata={"unhashed": True})
 
     @property
     def num_clients(self) -> int:
@@ -226,6 +229,8 @@ def partition_examples(
     test: tuple[Features, TargetArray] | None = None,
     divisor: float = 1.0,
     domains: ExampleDomains | None = None,
+    kept: Mask | None = None,
+    kept_test: Mask | None = None,
 ) -> Partitioned:
     """Divide the training examples among the clients with a partition, such as IID or Dirichlet.
 
@@ -234,14 +239,21 @@ def partition_examples(
     train : the indices of the training examples (default: all).
     test : the test features and targets. By default, the examples that are not in `train` form the test set.
     domains : the domains of all examples, for the partition `domains`.
+    kept, kept_test : which of the saved examples these are, if some were dropped. A split file counts them all.
     """
-    if test is None and domains is None and (fixed := find_indices(partition)) is not None:
-        listed = np.flatnonzero(fixed.read_owners(len(y), clients) != NO_CLIENT)
-        train = listed if len(listed) < len(y) else train
+    if kept is None or began_before_format(5):
+        kept = np.ones(len(y), bool)
+    fixed, roles = find_indices(partition), None
+    if fixed is not None and domains is None:
+        if test is not None and kept_test is None:
+            kept_test = np.ones(len(test[1]), bool)
+        roles = fixed.assign_roles(kept, kept_test, clients)
+        if roles.test is not None:
+            train, test = np.flatnonzero(roles.listed), (x[roles.test], y[roles.test])
     rows = np.arange(len(y)) if train is None else train
     labels: Any = y if train is None else y[train]
     pool = Pool(labels, classes) if domains is None else Pool(labels, classes, domains.rows[rows], domains.names)
-    division = partition.divide(replace(pool, rows=rows, num_rows=len(y)), clients, seed)
+    division = partition.divide(replace(pool, rows=np.flatnonzero(kept)[rows], num_rows=len(kept)), clients, seed)
     owners = division.owners
     # Select the test set here, because training examples without a client must not become test examples.
     if test is None:
@@ -264,7 +276,11 @@ def partition_examples(
     if not used.all():
         train, owners = rows[used], owners[used]
     data = build_partitioned_dataset(x, y, owners, clients, classes, train=train, test=test, divisor=divisor)
-    return replace(data, clean_y=clean_y, shift=shift, domains=domains)
+    names = None if fixed is None else fixed.list_client_names()
+    data = replace(data, clean_y=clean_y, shift=shift, domains=domains, names_of_clients=names)
+    if roles is not None and roles.own_test.any():
+        return split_client_test_sets(data, ~roles.own_test[data.order])
+    return data if roles is None or roles.test_owners is None else assign_test_examples(data, roles.test_owners)
 
 
 def _replace_rows(array: npt.NDArray[Any], rows: Ints, values: npt.NDArray[Any]) -> npt.NDArray[Any]:
@@ -345,6 +361,8 @@ def hold_out_client_test_sets(data: Partitioned, fraction: float | None, seed: i
     """
     if fraction is None:
         return data
+    if data.own is not None:
+        raise ScenarioError("data.test_per_client: the split file lists the clients' test examples; remove this key")
     owners = np.repeat(np.arange(data.num_clients), data.num_examples)
     is_train = np.zeros(len(owners), bool)
     is_train[select_train_indices_per_client(owners, fraction, seed, "test_per_client")] = True

@@ -42,7 +42,7 @@ from fedsim.data.reading.table_columns import (
 from fedsim.data.reading.table_encoding import EncodedTable, encode_features
 from fedsim.data.reading.table_file import open_table
 from fedsim.data.reading.table_texts import attach_text_columns
-from fedsim.data.reading.targets import find_target_warnings
+from fedsim.data.reading.targets import KEPT, find_target_warnings
 from fedsim.tabular.decoding import is_text_encoding
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import TableFormatOptions
@@ -275,6 +275,7 @@ class Table(DatasetConfig):
         ids = None
         if self.client is not None and table.client is not None and table.client.texts is not None:
             ids = tuple(table.client.texts[int(index)] for index in np.unique(table.client.values))
+            split = replace(split, names_of_clients=ids)
         if self.text_columns:
             columns = dict(zip(self.text_columns, table.features, strict=True))
             return attach_text_columns(split, columns, table.label.name, ids, self.max_length)
@@ -338,6 +339,7 @@ class Table(DatasetConfig):
         if label.texts is not None:
             texts = np.array(label.texts)[np.unique(y).astype(np.int64)]
         arrays: dict[str, Any] = {"x": rows[:main], "y": y[:main]}
+        arrays |= zip((KEPT, f"{KEPT}_test"), table.kept, strict=False)
         if self.test_path is not None:
             arrays |= {"x_test": rows[main:], "y_test": y[main:]}
         for suffix, ids in (("", table.client and table.client.values), ("_test", table.test_clients)):

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Problem
+from fedsim.core.client_names import UNKNOWN, ClientIds, ClientNames, parse_whole_number
 from fedsim.tabular.cells import find_matching_columns, read_cells
-from fedsim.tabular.errors import raise_if_file_has_problems
+from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
 from fedsim.tabular.formats import TableFormatOptions, list_table_format_candidates
 from fedsim.tabular.header import SAMPLE_ROWS, drop_trailing_empty_cells, normalize_column_name
 from fedsim.tabular.row_readers import ANY_DELIMITER, Record, is_blank_row
-from fedsim.tabular.skipped_rows import ABOVE, describe_skipped_lines, warn_once
+from fedsim.tabular.skipped_rows import ABOVE, describe_skipped_lines, warn_about_reading, warn_once
 
 HEADERS = (("source", "target"), ("from", "to"), ("src", "dst"), ("u", "v"))
 """The column names by which the two ends of an edge are found among other columns."""
@@ -24,7 +26,9 @@ _NO_CELLS, _ONE_CELL = "empty or read as a comment", "holding only one cell"
 _WEIGHT = re.compile(r"[-+]?\.?[0-9]|\{")
 
 
-def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDArray[np.int64]:
+def read_edges(
+    path: Path, num_clients: int, names: ClientNames | None = None, ids: ClientIds | None = None, *, strict: bool = True
+) -> npt.NDArray[np.int64]:
     """Read the edges of a graph from a text file or spreadsheet, as an array with two client ids per row.
 
     A header is optional. In a text file, spaces may separate the ids, and `#` starts a comment. A line may end with
@@ -38,25 +42,61 @@ def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDAr
     ------
     ScenarioError : a row is not an edge between two clients. The message gives the lines of the first twenty such rows.
     """
-    edges: list[list[int]] = []
-    problems: list[Problem] = []
-    rows, warning = _read_edge_rows(path)
-    incomplete = []
-    for line, fields in rows:
-        if not strict and len(fields) < 2:
-            incomplete.append(line)
-            continue
-        numbers = [float(field.replace(",", ".")) for field in fields[:2] if _ID.fullmatch(field)]
-        ids = [int(number) for number in numbers if number.is_integer()]
-        message = _find_edge_row_error(fields if strict else fields[:2], ids, num_clients)
-        if message is None:
-            edges.append(ids)
-        else:
-            problems.append(Problem(str(path), line, 1, "", message))
+    names = names or ClientNames()
+    named = None if names.names is None or ids == "positions" else _read_named_rows(path, names)
+    rows, skipped = named or _read_edge_rows(path)
+    incomplete = [] if strict else [line for line, fields in rows if len(fields) < 2]
+    if not strict:
+        rows = [(line, fields[:2]) for line, fields in rows if len(fields) >= 2]
+    labels = list(dict.fromkeys(label for _, fields in rows for label in fields[:2]))
+    match = names.find(labels, num_clients, ids)
+    position_of = dict(zip(labels, match.positions, strict=True))
+    edges = [[position_of[label] for label in fields[:2]] for _, fields in rows]
+    problems = [
+        Problem(str(path), line, 1, "", message)
+        for (line, fields), ends in zip(rows, edges, strict=True)
+        if (message := _find_edge_row_error(fields, ends, match.allowed))
+    ]
     raise_if_file_has_problems(path, problems)
-    for text in filter(None, (warning, describe_skipped_lines({_ONE_CELL: incomplete}))):
+    for text in filter(None, (skipped, describe_skipped_lines({_ONE_CELL: incomplete}))):
         warn_once(path, text)
+    warn_about_reading(path, match.warning)
     return np.array(edges, np.int64).reshape(-1, 2)
+
+
+def _read_named_rows(path: Path, names: ClientNames) -> tuple[list[Record], str | None] | None:
+    """Return what `_read_edge_rows` does for a file with names of clients, which may contain spaces; else None."""
+    candidates = list_table_format_candidates(path)
+    candidates += list_table_format_candidates(path, TableFormatOptions(delimiter=ANY_DELIMITER))
+    best: list[Record] = []
+    known: set[str] = set()
+    for candidate in candidates:
+        rows: list[Record] = []
+        with suppress(ReadError):  # With a wrong delimiter, quotes may seem unbalanced.
+            cleaned = [(line, _clean_edge_row_cells(cells)) for line, cells in candidate.records()]
+            rows = [(line, fields) for line, fields in cleaned if fields]
+        labels = list({label for _, fields in rows for label in fields if parse_whole_number(label) is None})
+        found = {
+            label for label, position in zip(labels, names.find_by_name(labels), strict=True) if position != UNKNOWN
+        }
+        if len(found) > len(known):
+            best, known = rows, found
+    if not known:
+        return None
+    if by_header := _read_rows_by_header(path, best):
+        return by_header
+    start = next(index for index, (_, fields) in enumerate(best) if not known.isdisjoint(fields))
+    return best[start:], describe_skipped_lines({ABOVE: [line for line, _ in best[:start]][:-1]})
+
+
+def _read_rows_by_header(path: Path, rows: list[Record]) -> tuple[list[Record], str | None] | None:
+    for _, fields in rows[:SAMPLE_ROWS]:
+        for ends in HEADERS:
+            if set(ends) <= set(map(normalize_column_name, fields)):
+                named, warning = _read_source_target_columns(path, ends)
+                if named:
+                    return named, warning
+    return None
 
 
 def _read_edge_rows(path: Path) -> tuple[list[Record], str | None]:
@@ -73,12 +113,8 @@ def _read_edge_rows(path: Path) -> tuple[list[Record], str | None]:
     # Titles and the header have no number among their first two fields.
     numeric = (index for index, (_, fields) in enumerate(rows) if any(map(_WEIGHT.match, fields[:2])))
     start = next(numeric, 0)
-    for _, fields in rows[:SAMPLE_ROWS]:
-        for ends in HEADERS:
-            if set(ends) <= set(map(normalize_column_name, fields)):
-                named, warning = _read_source_target_columns(path, ends)
-                if named:
-                    return named, warning
+    if by_header := _read_rows_by_header(path, rows):
+        return by_header
     end = rows[-1][0] if rows else 0
     skipped = {
         ABOVE: [line for line, _ in rows[:start]][:-1],
@@ -110,7 +146,7 @@ def _read_source_target_columns(path: Path, ends: tuple[str, str]) -> tuple[list
     return edges, cells.skipped
 
 
-def _find_edge_row_error(fields: list[str], ids: list[int], num_clients: int) -> str | None:
+def _find_edge_row_error(fields: list[str], ids: list[int], allowed: str) -> str | None:
     """Return an error message for a row of an edge list, or None if the row is a valid edge."""
     text = " ".join(fields)
     text = repr(text if len(text) <= 60 else f"{text[:60]}...")
@@ -118,6 +154,6 @@ def _find_edge_row_error(fields: list[str], ids: list[int], num_clients: int) ->
         return f"an edge must be two client ids, got {text}"
     if len(fields) > 2:
         return f"an edge must be only two client ids, got {text}; remove any weights, because `mixing` sets them"
-    if max(ids) >= num_clients:
-        return f"client ids go from 0 to {num_clients - 1}, got {text}"
+    if UNKNOWN in ids:
+        return f"an edge must be two client ids ({allowed}), got {text}"
     return f"an edge must join two different clients, got {text}" if ids[0] == ids[1] else None

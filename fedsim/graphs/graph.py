@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import EnvironmentInfo, ScenarioError, rng
+from fedsim.core.client_names import ClientNames
 from fedsim.core.config.input_files import hash_input_file, iterate_input_files
 from fedsim.core.contracts import Ids
 
@@ -128,17 +129,31 @@ class Topology(ABC):
             hash_input_file(file).sha256 for file in iterate_input_files(self, world.folder)
         )
         return _generate_topology_graph(
-            self, world.seed, world.num_clients, world.folder, input_hash, number, allow_disconnected
+            self,
+            world.seed,
+            world.num_clients,
+            world.client_names,
+            world.folder,
+            input_hash,
+            number,
+            allow_disconnected,
         )
 
 
 @lru_cache(maxsize=8)
 def _generate_topology_graph(
-    topology: Topology, seed: int, num_clients: int, folder: str, input_hash: str, number: int, allow_disconnected: bool
+    topology: Topology,
+    seed: int,
+    num_clients: int,
+    names: ClientNames,
+    folder: str,
+    input_hash: str,
+    number: int,
+    allow_disconnected: bool,
 ) -> Graph:
     """Build the communication graph for gossip, and cache it. A random graph is redrawn until it is connected."""
     # `input_hash` is used only as part of the cache key, so that a changed edge list file is read again.
-    world = EnvironmentInfo(seed, num_clients, folder=folder)
+    world = EnvironmentInfo(seed, num_clients, folder=folder, client_names=names)
     if topology.has_disconnected_rounds:
         return topology.draw(world, number)
     for attempt in range(ATTEMPTS):

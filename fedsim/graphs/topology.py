@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import isqrt
 from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
@@ -11,7 +11,9 @@ import numpy.typing as npt
 from annotated_types import Ge, Le
 
 from fedsim.core import EnvironmentInfo, ScenarioError, rng
+from fedsim.core.client_names import ClientIds
 from fedsim.core.config.input_files import InputPath, resolve_path
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.graphs.edge_list import read_edges
 from fedsim.graphs.graph import Graph, Problems, Topology, build_directed_graph, build_undirected_graph, from_networkx
@@ -243,7 +245,9 @@ class EdgeList(Topology):
     pairs: tuple[tuple[Annotated[int, Ge(0)], Annotated[int, Ge(0)]], ...] | None = None
     """The edges, e.g. [[0, 1], [1, 2]]; client ids from 0."""
     path: InputPath | None = None
-    """A file with two client ids per line, separated by spaces, a comma or a semicolon; # starts a comment."""
+    """A file with two clients per line, separated by spaces, a comma or a semicolon; # starts a comment."""
+    client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
+    """Whether `path` gives the data's client names, or positions from 0. By default, names are tried first."""
 
     def find_problems(self) -> Problems:
         """Yield a validation error unless the graph's edges are given either inline (`pairs`) or in a file (`path`)."""
@@ -265,12 +269,15 @@ class EdgeList(Topology):
     def _read_edge_pairs(self, world: EnvironmentInfo, *, strict: bool) -> npt.NDArray[np.int64]:
         if self.path is None:
             return np.array(self.pairs or (), np.int64).reshape(-1, 2)
-        return read_edges(resolve_path(self.path, world.folder), world.num_clients, strict=strict)
+        return read_edges(
+            resolve_path(self.path, world.folder), world.num_clients, world.client_names, self.client_ids, strict=strict
+        )
 
     def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the undirected graph from the edges listed in the scenario or in its file."""
-        # Validation rejects weights in a new run. A stored run of release 0.1 may have them.
-        return build_undirected_graph(world.num_clients, self._read_edge_pairs(world, strict=False))
+        # A stored run may have weights: release 0.1 ignored them.
+        strict = not world.client_names.is_stored_reading
+        return build_undirected_graph(world.num_clients, self._read_edge_pairs(world, strict=strict))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -216,5 +216,6 @@ def build_nested_process_environment(
         world,
         seed=derive_rng_key(world.seed, "participation.part", index),
         num_clients=size,
+        client_names=world.client_names.select(first, size),
         label_counts=None if counts is None else lambda: np.asarray(counts())[first : first + size],
     )

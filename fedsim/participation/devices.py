@@ -11,6 +11,7 @@ import numpy as np
 from annotated_types import Ge, Gt, Le
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
+from fedsim.core.client_names import ClientIds
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
@@ -18,7 +19,7 @@ from fedsim.core.contracts import Vector
 from fedsim.participation import fedscale
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.config import Participation
-from fedsim.participation.numeric_table import find_unknown_clients, read_table
+from fedsim.participation.numeric_table import read_client_table
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.selector import Selection
 from fedsim.participation.speeds import Speeds, check_speeds, resolve_speeds
@@ -35,7 +36,8 @@ class Devices(TracksExplicitKeys):
     with one entry per client, or a distribution (`law`). Alternatively, read all three from one of these files:
 
     - A table with one row per client. It has a column `client` and one column for each speed.
-    - FedScale's device file, `client_device_capacity`. Client i gets the speeds of the i-th device.
+    - FedScale's device file, `client_device_capacity`. Client i gets the speeds of the i-th device, unless the data's
+      client names are among its keys.
 
     A client needs time to download, train and upload. If a strategy sends more data, more clients therefore miss the
     server's deadline.
@@ -65,6 +67,8 @@ class Devices(TracksExplicitKeys):
     invites all n available clients and keeps floor(n / invite) replies."""
     decimal: DecimalMark | None = field(default=None, metadata=ADDED_LATER)
     """The decimal separator in `file`. It is needed only if numbers such as 1,234 are ambiguous."""
+    client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
+    """Whether `file` gives the data's client names, or positions from 0. By default, names are tried first."""
 
     @property
     def can_drop_clients(self) -> bool:
@@ -133,23 +137,23 @@ class Devices(TracksExplicitKeys):
         if fedscale.is_pickled(path):
             if self.batch_size is None:
                 raise ScenarioError(f"devices.batch_size: {self._check_fedscale_batch_size(True)}")
-            return fedscale.read_speeds(path, world.num_clients, self.batch_size)
-        table = read_table(path, ("client", *_SPEEDS), self.decimal)
+            return fedscale.read_speeds(path, world, self.batch_size, self.client_ids)
+        table = read_client_table(path, _SPEEDS, world, self.client_ids, self.decimal)
         clients = table.columns["client"]
         _, first_rows = np.unique(clients, return_index=True)
         repeated = np.ones(len(table), bool)
         repeated[first_rows] = False
-        problems = [
-            *find_unknown_clients(table, world.num_clients),
-            *table.build_invalid_row_errors(repeated, "client", lambda row: f"{clients[row]:g} is listed twice"),
-        ]
+        problems = table.build_invalid_row_errors(
+            repeated, "client", lambda row: f"{table.labels[row]} is listed twice"
+        )
         for name in _SPEEDS:
             problems += table.build_invalid_row_errors(table.columns[name] <= 0, name, lambda row: "must be positive")
         table.raise_if_rows_invalid(problems)
         missing = np.setdiff1d(np.arange(world.num_clients), clients.astype(np.int64))
         if missing.size:
+            names = world.client_names.names or range(world.num_clients)
             raise ScenarioError(
-                f"{table.path}: has no line for client {missing[0]} ({missing.size} clients are missing); "
+                f"{table.path}: has no line for client {names[missing[0]]} ({missing.size} clients are missing); "
                 "add one line of speeds per client"
             )
         order = np.argsort(clients)

@@ -18,9 +18,11 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core import ScenarioError
+from fedsim.core import EnvironmentInfo, ScenarioError
+from fedsim.core.client_names import ClientIds
 from fedsim.core.contracts import Ids, Vector
 from fedsim.system.safe_pickle import decode_pickle_key, load_safe_pickle
+from fedsim.tabular.skipped_rows import warn_about_reading
 
 FORWARD_PASSES_PER_STEP = 3.0
 """The cost of a training step in forward passes. The backward pass costs two."""
@@ -35,7 +37,9 @@ def is_pickled(path: Path) -> bool:
         return False
 
 
-def read_availability_windows(path: Path, num_clients: int | None = None) -> tuple[Ids, Vector, Vector, Vector]:
+def read_availability_windows(
+    path: Path, world: EnvironmentInfo | None = None, ids: ClientIds | None = None
+) -> tuple[Ids, Vector, Vector, Vector]:
     """Read the time windows in which devices are available from FedScale's `client_behave_trace` file.
 
     By default, each device becomes one client.
@@ -45,7 +49,7 @@ def read_availability_windows(path: Path, num_clients: int | None = None) -> tup
     Four arrays. The first three give each window's client ID, start time and end time (exclusive). The fourth gives
     each client's period, which is the time after which its windows repeat.
     """
-    entries = _read_device_entries(path, num_clients)
+    entries = _read_device_entries(path, world, ids)
     rows: list[tuple[int, float, float]] = []
     lengths, problems = np.ones(len(entries)), []
     for client, (name, device) in enumerate(entries):
@@ -66,9 +70,9 @@ def read_availability_windows(path: Path, num_clients: int | None = None) -> tup
     return np.array(clients, np.int64), np.array(starts), np.array(ends), lengths
 
 
-def read_speeds(path: Path, num_clients: int, batch_size: int) -> list[Vector]:
+def read_speeds(path: Path, world: EnvironmentInfo, batch_size: int, ids: ClientIds | None = None) -> list[Vector]:
     """Read each client's steps, uploaded bytes and downloaded bytes per second from FedScale's device file."""
-    entries = _read_device_entries(path, num_clients)
+    entries = _read_device_entries(path, world, ids)
     capacities, problems = np.ones((len(entries), 2)), []
     for client, (name, device) in enumerate(entries):
         pair = _to_finite_vector([device.get("computation"), device.get("communication")])
@@ -82,7 +86,9 @@ def read_speeds(path: Path, num_clients: int, batch_size: int) -> list[Vector]:
     return [steps, bandwidth, bandwidth.copy()]
 
 
-def _read_device_entries(path: Path, num_clients: int | None) -> Sequence[tuple[str, dict[str, Any]]]:
+def _read_device_entries(
+    path: Path, world: EnvironmentInfo | None, ids: ClientIds | None
+) -> Sequence[tuple[str, dict[str, Any]]]:
     try:
         content = load_safe_pickle(path.read_bytes())
     except Exception as error:
@@ -93,7 +99,28 @@ def _read_device_entries(path: Path, num_clients: int | None) -> Sequence[tuple[
         (decode_pickle_key(name), {decode_pickle_key(key): value for key, value in device.items()})
         for name, device in content.items()
     ]
-    return [devices[client % len(devices)] for client in range(len(devices) if num_clients is None else num_clients)]
+    if world is None:
+        return devices
+    return [devices[index] for index in _choose_devices(path, [str(name) for name, _ in devices], world, ids)]
+
+
+def _choose_devices(path: Path, keys: list[str], world: EnvironmentInfo, ids: ClientIds | None) -> list[int]:
+    """Return the entry of each client: the one with its name if all have one, and otherwise the entries in turn."""
+    in_turn = [client % len(keys) for client in range(world.num_clients)]
+    names = world.client_names
+    if names.names is None or ids == "positions":
+        return in_turn
+    entry_of = {client: entry for entry, client in enumerate(names.find_by_name(keys))}
+    missing = [name for client, name in enumerate(names.names) if client not in entry_of]
+    if missing and ids == "names":
+        raise ScenarioError(f"{path}: has no entry for client {missing[0]}; add it, or set `client_ids: positions`")
+    if missing:
+        return in_turn
+    by_name = [entry_of[client] for client in range(world.num_clients)]
+    if ids is None and by_name != in_turn:
+        advice = "set `client_ids: names` to confirm, or `client_ids: positions` to take the devices in turn"
+        warn_about_reading(path, f"its keys are read as the data's client names; {advice}")
+    return by_name
 
 
 def _to_finite_vector(values: object) -> Vector | None:

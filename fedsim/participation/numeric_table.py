@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import compress
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import Problem
+from fedsim.core import EnvironmentInfo, Problem
+from fedsim.core.client_names import UNKNOWN, ClientIds
 from fedsim.core.contracts import Ids, Vector
 from fedsim.tabular.cells import TableCells, find_matching_columns, read_cells
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
 from fedsim.tabular.numbers import DecimalMark, NumberParser
-from fedsim.tabular.skipped_rows import warn_once
+from fedsim.tabular.skipped_rows import warn_about_reading, warn_once
 
 Mask = npt.NDArray[np.bool_]
 
@@ -28,12 +30,14 @@ class NumericTable:
     columns : the columns by name, without the rows that could not be read.
     lines : the line of each row in the file.
     parse_problems : the problems of the rows that could not be read.
+    labels : the text in the column `client` of each row, if the table has been matched with clients.
     """
 
     path: Path
     columns: dict[str, Vector]
     lines: Ids
     parse_problems: tuple[Problem, ...] = ()
+    labels: tuple[str, ...] = ()
 
     def __len__(self) -> int:
         return len(self.lines)
@@ -54,11 +58,39 @@ class NumericTable:
         raise_if_file_has_problems(self.path, [*self.parse_problems, *problems])
 
 
-def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None = None) -> NumericTable:
+def read_client_table(
+    path: Path, names: tuple[str, ...], world: EnvironmentInfo, ids: ClientIds | None, decimal: DecimalMark | None
+) -> NumericTable:
+    """Read the numeric columns `names`, and the column `client` as positions among `world`'s clients.
+
+    The row of an unknown client is left out, and recorded as an error like a row that cannot be read.
+    """
+    table = read_table(path, names, decimal, labeled=True)
+    distinct = list(dict.fromkeys(table.labels))
+    match = world.client_names.find(distinct, world.num_clients, ids)
+    position_of = dict(zip(distinct, match.positions, strict=True))
+    clients = np.array([position_of[label] for label in table.labels], np.float64)
+    known = clients != UNKNOWN
+    unknown = table.build_invalid_row_errors(
+        ~known, "client", lambda row: f"{table.labels[row][:40] or 'an empty name'} does not exist ({match.allowed})"
+    )
+    if not known.any():
+        table.raise_if_rows_invalid(unknown)
+    if known.all():
+        warn_about_reading(path, match.warning)
+    columns = {name: values[known] for name, values in {**table.columns, "client": clients}.items()}
+    labels = tuple(compress(table.labels, known))
+    return NumericTable(path, columns, table.lines[known], (*table.parse_problems, *unknown), labels)
+
+
+def read_table(
+    path: Path, names: tuple[str, ...], decimal: DecimalMark | None = None, *, labeled: bool = False
+) -> NumericTable:
     """Read the numeric columns `names` from a table file, such as a CSV or Excel file. Other columns are ignored.
 
     A row is left out if one of these cells is not a finite number. The returned table records an error for each such
-    row, so that the caller can report these errors together with its own.
+    row, so that the caller can report these errors together with its own. With `labeled`, the column `client` is
+    read too, as text.
 
     Raises
     ------
@@ -66,6 +98,7 @@ def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None =
         use a decimal point or a decimal comma.
     """
     # Every format of `fedsim.tabular` is supported.
+    names = ("client", *names) if labeled else names
     cells = read_cells(path, names)
     matches = [find_matching_columns(cells.names, name) for name in names]
     if any(len(indices) != 1 for indices in matches):
@@ -76,7 +109,8 @@ def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None =
     for warning in filter(None, (cells.skipped, cells.quote_warning)):
         warn_once(path, warning)
     column_indices = {name: indices[0] for name, indices in zip(names, matches, strict=True)}
-    parser = NumberParser(cells, decimal)
+    label_columns = [column_indices.pop("client")] if labeled else []
+    parser = NumberParser(cells, decimal, label_columns)
     columns = {name: parser.parse(index).values for name, index in column_indices.items()}
     valid = np.all([np.isfinite(values) for values in columns.values()], axis=0)
     # A short row is fine if only ignored columns are missing.
@@ -85,9 +119,9 @@ def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None =
     problems = [] if valid.all() else _describe_invalid_rows(cells, column_indices, columns, ragged)
     if not valid.any():
         raise_if_file_has_problems(path, problems)
-    return NumericTable(
-        path, {name: values[valid] for name, values in columns.items()}, cells.lines[valid], tuple(problems)
-    )
+    labels = tuple(cell.strip() for index in label_columns for cell in compress(cells.get_column(index), valid))
+    columns = {name: values[valid] for name, values in columns.items()}
+    return NumericTable(path, columns, cells.lines[valid], tuple(problems), labels)
 
 
 def _describe_invalid_rows(
@@ -106,11 +140,3 @@ def _describe_invalid_rows(
                 message = f"must be a finite number, got {texts[index][row].strip()!r}"
                 problems.append(Problem(file, int(cells.lines[row]), start, name, message))
     return problems
-
-
-def find_unknown_clients(table: NumericTable, num_clients: int) -> list[Problem]:
-    """Return an error for each table row whose `client` column is not a valid client ID."""
-    clients = table.columns["client"]
-    wrong = (clients != np.floor(clients)) | (clients < 0) | (clients >= num_clients)
-    allowed = f"clients are numbered 0 to {num_clients - 1}"
-    return table.build_invalid_row_errors(wrong, "client", lambda row: f"{clients[row]:g} does not exist ({allowed})")

@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
+from fedsim.core.client_names import ClientNames, parse_whole_number
 from fedsim.core.contracts import Vector
 from fedsim.participation.config import Participation
 from fedsim.participation.fedscale import is_pickled, read_availability_windows
@@ -183,14 +184,20 @@ def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[A
         return sample_availability(
             CohortFileReplayProcess(saved), saved.rounds
         ), f"{saved.rounds:,} rounds of a schedule"
+    names = ClientNames()
     if is_pickled(path):
         owners, start, end, lengths = read_availability_windows(path)
         clients, length, times = int(owners.max()) + 1, float(lengths.max()), np.floor(np.concatenate([start, end]))
     else:
-        table = read_table(path, ("client", "start_s", "end_s"))
+        table = read_table(path, ("start_s", "end_s"), labeled=True)
         table.raise_if_rows_invalid([])
-        clients = max(int(table.columns["client"].max()) + 1, 1)
-        Trace(file=str(path.absolute()), round_s=1.0).process(EnvironmentInfo(0, clients))  # reports every invalid line
+        labels = sorted(set(table.labels) - {""})
+        if any(character.isalpha() for label in labels if parse_whole_number(label) is None for character in label):
+            clients, names = len(labels), ClientNames(tuple(labels))
+        else:
+            clients = max(0, 0, *(parse_whole_number(label) or 0 for label in labels)) + 1
+        # This reports every invalid line.
+        Trace(file=str(path.absolute()), round_s=1.0).process(EnvironmentInfo(0, clients, client_names=names))
         times = np.concatenate([table.columns["start_s"], table.columns["end_s"]])
         length = float(table.columns["end_s"].max())
     if round_s is None:
@@ -202,7 +209,7 @@ def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[A
         raise ScenarioError(f"--round-s: {text}")
     config = Trace(file=str(path.absolute()), round_s=round_s)
     return sample_availability(
-        config.process(EnvironmentInfo(0, clients)), rounds
+        config.process(EnvironmentInfo(0, clients, client_names=names)), rounds
     ), f"{rounds:,} rounds of {round_s:g} s"
 
 

@@ -110,6 +110,12 @@ def warn_once(path: Path, warning: str) -> None:
     log.warning("%s: %s", path, warning)
 
 
+def warn_about_reading(path: Path, doubt: str | None) -> None:
+    """Warn once about how a file was understood, if there is a doubt."""
+    if doubt is not None:
+        warn_once(path, f"warning: {doubt}")
+
+
 def count_summary_rows(columns: Sequence[TextColumn], last_rows: Sequence[list[str]], labels: Sequence[int]) -> int:
     """Return how many rows at the end of a table hold one word such as "Total" or "Average", and otherwise numbers.
 

@@ -51,7 +51,7 @@ def test_bad_index_names_its_client(tmp_path, wrong):
     assert "data.clients" not in str(raised.value)
 
 
-@pytest.mark.parametrize("text", ["", "[]", "3", '{"1": [0], "2": [1]}', '{"a": [0], "a": [1]}'])
+@pytest.mark.parametrize("text", ["", "[]", "3", '{"1": [0], "01": [1]}', '{"a": [0], "a": [1]}'])
 def test_bad_split_file_is_rejected(tmp_path, text):
     with pytest.raises(ScenarioError, match=r"data\.partition\.path"):
         split_digits(tmp_path, text)

@@ -51,6 +51,7 @@ def participation(
     fedsim participation mine.yaml --rounds 50
     """
     from fedsim.core import EnvironmentInfo, ScenarioError
+    from fedsim.data.client_naming import get_client_names
     from fedsim.participation.schedules.plots import write_schedule_plots
     from fedsim.participation.schedules.report import schedule_statistics_to_dict
     from fedsim.participation.schedules.statistics import summarize_participation_process
@@ -78,7 +79,9 @@ def participation(
         _show_async_arrival_schedule(loaded, rounds or loaded.rounds, folder)
         return
     data = loaded.load_data()
-    environment = EnvironmentInfo(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
+    environment = EnvironmentInfo(
+        loaded.seed, data.num_clients, data.label_counts, loaded.folder, client_names=get_client_names(data)
+    )
     process = build_scenario_process(loaded, environment)
     summary = summarize_participation_process(process, rounds or loaded.rounds)
     sample = _pick_evenly_spaced_clients(data.num_clients)

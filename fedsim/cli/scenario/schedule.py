@@ -28,6 +28,7 @@ def schedule(
     fedsim schedule mine.yaml --out schedule.npz
     """
     from fedsim.core import EnvironmentInfo
+    from fedsim.data.client_naming import get_client_names
     from fedsim.participation.schedules.file import write_schedule
     from fedsim.scenario import load
 
@@ -42,7 +43,9 @@ def schedule(
         typer.echo(f"{out}: {count:,} server steps, {arrivals.num_clients:,} clients, hash {digest}")
         return
     data = loaded.load_data()
-    environment = EnvironmentInfo(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
+    environment = EnvironmentInfo(
+        loaded.seed, data.num_clients, data.label_counts, loaded.folder, client_names=get_client_names(data)
+    )
     process = build_scenario_process(loaded, environment)
     digest = write_schedule(out, process, count)
     typer.echo(f"{out}: {count:,} rounds x {process.num_clients:,} clients, hash {digest}")

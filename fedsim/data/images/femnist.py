@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
@@ -101,7 +101,7 @@ class Femnist(DatasetConfig):
             test_owners = np.delete(owners, train)
             owners = owners[train]
         pooled = build_partitioned_dataset(x, users.y, owners, len(users.names), _CLASSES, train=train, test=test)
-        pooled = assign_test_examples(pooled, test_owners)
+        pooled = replace(assign_test_examples(pooled, test_owners), names_of_clients=tuple(users.names))
         return normalize_data(hold_out_client_test_sets(pooled, self.test_per_client, seed), self.normalise)
 
     def _find_train_folder(self, folder: str) -> Path:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
@@ -155,6 +155,8 @@ class ImageFolder(DatasetConfig):
             seed=seed,
             class_names=np.array(classes),
         )
+        if clients and by_domain is None:
+            numbered = replace(numbered, names_of_clients=tuple(clients))
         # The reader carries the format, because worker processes do not know which release began the run.
         pixels = (
             PixelFormat()

@@ -28,7 +28,7 @@ from fedsim.data.partitions.config import Partition, PooledDataPartition
 from fedsim.data.partitions.domains import Domains, find_domains
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.npz_headers import ArrayHeader
-from fedsim.data.reading.targets import convert_targets_to_classes_or_floats
+from fedsim.data.reading.targets import KEPT, convert_targets_to_classes_or_floats
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ def partition_arrays(
     Parameters
     ----------
     arrays : x and y; optionally x_test and y_test, and the client ids or domains if the partition uses them. Those of
-        the test examples have the same name with the suffix `_test`.
+        the test examples have the same name with the suffix `_test`. So has the mask `KEPT`.
     source, names : for error messages, the name of the file or function, and the names of all arrays in it.
     test_fraction : the share held out if there is no x_test. It is stratified by client if the partition uses the
         data's client ids, and otherwise by label.
@@ -114,7 +114,7 @@ def partition_arrays(
         partitioned = build_partitioned_dataset(
             x, y, owners, clients, targets.num_classes, train=train, test=test, divisor=divisor
         )
-        partitioned = assign_test_examples(partitioned, test_owners)
+        partitioned = replace(assign_test_examples(partitioned, test_owners), names_of_clients=_name_clients(ids))
     else:
         if clients is None or not isinstance(partition, PooledDataPartition):
             raise ScenarioError(
@@ -139,12 +139,22 @@ def partition_arrays(
             test=test,
             divisor=divisor,
             domains=domains,
+            kept=arrays.get(KEPT),
+            kept_test=arrays.get(f"{KEPT}_test"),
         )
     return replace(
         partitioned,
         values=targets.original_labels if class_names is None else class_names,
         has_masked_targets=targets.masked,
     )
+
+
+def _name_clients(ids: Array) -> tuple[str, ...] | None:
+    """Return the distinct IDs in sorted order, or None if they are the numbers from 0."""
+    distinct = np.unique(ids)
+    if distinct.dtype.kind in "iu" and np.array_equal(distinct, np.arange(len(distinct))):
+        return None
+    return tuple(name.decode(errors="replace") if isinstance(name, bytes) else str(name) for name in distinct.tolist())
 
 
 def _split_domains(

@@ -96,6 +96,7 @@ class ParsedTable:
     dropped_columns : the reason for each column that is not used.
     warnings : pairs of a key under `data` and a warning message.
     test_clients : the value of `client` for each row of a test file that has this column; -1 for an unknown client.
+    kept : which rows of each file remain, if some were dropped.
     """
 
     features: tuple[FeatureColumn, ...]
@@ -105,6 +106,7 @@ class ParsedTable:
     dropped_columns: Mapping[str, str]
     warnings: tuple[tuple[str, str], ...]
     test_clients: Vector | None = None
+    kept: tuple[Mask, ...] = ()
 
 
 def join_names_for_message(names: Iterable[object]) -> str:
@@ -176,7 +178,10 @@ class TableParser:
             client = None if client is None else replace(client, values=client.values[keep[: main.num_rows]])
         self._check_one_hot_label(label, features)
         num_main_rows = int(keep[: main.num_rows].sum())
-        return ParsedTable(tuple(features), label, client, num_main_rows, dropped, tuple(self._warnings), test_clients)
+        kept = () if keep.all() else tuple(np.split(keep, [main.num_rows])[: len(self.files)])
+        return ParsedTable(
+            tuple(features), label, client, num_main_rows, dropped, tuple(self._warnings), test_clients, kept
+        )
 
     def _find_clients_of_test_rows(self, client: LabelColumn, keep: Mask) -> Vector | None:
         main, *others = self.files

@@ -23,6 +23,8 @@ from fedsim.data.partitioned import Partitioned
 Array = npt.NDArray[Any]
 Ints = npt.NDArray[np.int64]
 MAX_EXACT_FLOAT64_INTEGER = 2.0**53
+KEPT = "#kept"
+"""The name of the array that marks which of the saved examples remain, if some were dropped."""
 
 
 @dataclass(frozen=True)
@@ -94,7 +96,7 @@ def drop_masked_labels(arrays: Mapping[str, Array]) -> dict[str, Array]:
     """Remove the examples whose class label is -100, the value that losses and metrics ignore.
 
     >>> drop_masked_labels({"x": np.arange(3), "y": np.array([0, -100, 1])})
-    {'x': array([0, 2]), 'y': array([0, 1])}
+    {'x': array([0, 2]), 'y': array([0, 1]), '#kept': array([ True, False,  True])}
     """
     filtered = dict(arrays)
     labels = {name: y for name in ("y", "y_test") if (y := arrays.get(name)) is not None}
@@ -107,6 +109,8 @@ def drop_masked_labels(arrays: Mapping[str, Array]) -> dict[str, Array]:
         for name, array in arrays.items() if not is_unmasked.all() else ():
             if name.endswith("_test") == label.endswith("_test") and array.shape[:1] == y.shape:
                 filtered[name] = array[is_unmasked]
+        if not is_unmasked.all():
+            filtered[KEPT + label.removeprefix("y")] = is_unmasked
     return filtered
 
 

@@ -49,6 +49,15 @@ class DatasetFileDownload:
         algorithm, _, expected = self.checksum.partition(":")
         return compute_checksum(file, algorithm) == expected
 
+    def explain_wrong_checksum(self, file: Path) -> str:
+        """Return why a user's copy is refused, and where the original is."""
+        with file.open("rb") as stream:
+            start = stream.read(4096)
+        is_windows_text = b"\r\n" in start and start.isascii()
+        cause = "; it has Windows line ends, and may have gained a header" if is_windows_text else ""
+        origin = f"; get the original from {self.mirrors[0]}{self.name}" if self.mirrors else ""
+        return f"has the wrong checksum, so it is not the publisher's unchanged file{cause}{origin}"
+
     def fetch(self, folder: Path) -> Path:
         """Download one file of a dataset into a folder, unless it is already there, and return its path.
 

@@ -231,7 +231,7 @@ class Source:
             matching = next((download for download in archives if download.has_valid_checksum(path)), None)
             if matching is None:
                 names = " or ".join(download.name for download in archives)
-                raise ScenarioError(f"{path} does not have the checksum of {names}; download it again")
+                raise ScenarioError(f"{path} does not have the checksum of {names}; use the publisher's unchanged file")
             _unpack_publisher_files([matching], [path], into)
 
     def _unpack_local_folder(self, folder: Path, into: Path) -> None:
@@ -246,7 +246,7 @@ class Source:
             if all(file.is_file() for file in files):
                 for download, file in zip(file_set, files, strict=True):
                     if not download.has_valid_checksum(file):
-                        raise ScenarioError(f"{file} has the wrong checksum; download it again")
+                        raise ScenarioError(f"{file} {download.explain_wrong_checksum(file)}")
                 _unpack_publisher_files(file_set, files, into)
                 return
         lacking = [download.name for download in self.downloads if not (folder / download.name).is_file()]

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
 import numpy as np
 from annotated_types import Ge
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
+from fedsim.core.client_names import ClientIds
 from fedsim.core.config.input_files import InputPath, resolve_path
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids
 from fedsim.participation.config import Participation
 from fedsim.participation.schedules.file import SavedSchedule, read_schedule
@@ -56,9 +58,11 @@ class Schedule(Participation):
     cohorts: tuple[tuple[Annotated[int, Ge(0)], ...], ...] | None = None
     """One list of client IDs (counted from 0) for each round. An empty list is a round without participants."""
     file: InputPath | None = None
-    """An .npz file with the participants of each round, as `fedsim schedule` writes it, or a .csv file of 0 and 1
-    with a row for each client and a column for each round. Its first row and column may both hold names. The path is
-    relative to the scenario file."""
+    """An .npz file with the participants of each round, as `fedsim schedule` writes it, or a table of 0 and 1 (or
+    true and false) with a row for each client and a column for each round. Its first row may name the rounds, and its
+    first column the clients. The path is relative to the scenario file."""
+    client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
+    """Whether `file` gives the data's client names, or positions from 0. By default, names are tried first."""
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> ParticipationProcess:
         """Build the process that replays the listed participants or the schedule file."""
@@ -89,7 +93,7 @@ class Schedule(Participation):
                 yield f"cohorts.{index}", f"client {client} does not exist ({allowed})"
         if self.file is not None:
             _, problem = self._read_schedule_file(world)
-            yield from () if problem is None else [("file", problem)]
+            yield from (("file", line) for line in (problem or "").splitlines())
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if the schedule lists no client in the first `rounds` rounds, and None otherwise."""
@@ -104,7 +108,7 @@ class Schedule(Participation):
         """Read the file that lists each round's participants. Return (schedule, None), or (None, error message)."""
         path = resolve_path(str(self.file), world.folder)
         try:
-            saved = read_schedule(path)
+            saved = read_schedule(path, world, self.client_ids)
         except ScenarioError as error:
             return None, str(error)
         if saved.clients != world.num_clients:

@@ -10,12 +10,13 @@ import numpy as np
 from annotated_types import Ge, Gt
 
 from fedsim.core import EnvironmentInfo, ScenarioError
+from fedsim.core.client_names import ClientIds
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import fedscale
 from fedsim.participation.config import Participation
-from fedsim.participation.numeric_table import find_unknown_clients, read_table
+from fedsim.participation.numeric_table import read_client_table
 from fedsim.tabular.numbers import DecimalMark
 
 
@@ -74,8 +75,8 @@ class Trace(Participation):
     A round uses the clients that are available when it starts. Round 1 starts at `offset_s` seconds, and each round
     lasts `round_s` seconds.
 
-    The file can also be FedScale's `client_behave_trace`. Client i is then the i-th device in that file. Each device's
-    windows repeat, with the period given in its `finish_time` field.
+    The file can also be FedScale's `client_behave_trace`. Client i is then its i-th device, unless the data's client
+    names are among its keys. Each device's windows repeat, with the period given in its `finish_time` field.
     """
 
     kind: Literal["trace"] = "trace"
@@ -95,23 +96,24 @@ class Trace(Participation):
     window."""
     decimal: DecimalMark | None = field(default=None, metadata=ADDED_LATER)
     """The decimal separator in `file`. It is needed only if numbers such as 1,234 are ambiguous."""
+    client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
+    """Whether `file` gives the data's client names, or positions from 0. By default, names are tried first."""
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> AvailabilityTraceProcess:
         """Read the availability trace and build its process. Raise ScenarioError with the line of each invalid row."""
         path = resolve_path(self.file, world.folder)
         if fedscale.is_pickled(path):
-            owners, start, end, lengths = fedscale.read_availability_windows(path, world.num_clients)
+            owners, start, end, lengths = fedscale.read_availability_windows(path, world, self.client_ids)
             ids = np.unique(owners)
             return self._build_process(
                 world, 0.0, lengths[ids] if self.length_s is None else self.length_s, owners, start, end
             )
-        table = read_table(path, ("client", "start_s", "end_s"), self.decimal)
+        table = read_client_table(path, ("start_s", "end_s"), world, self.client_ids, self.decimal)
         clients, start, end = table.columns["client"], table.columns["start_s"], table.columns["end_s"]
         skipped = min(self.offset_s, float(start.min()))
         begin = skipped if skipped > end.max() - skipped else 0.0
         length = float(end.max()) - begin if self.length_s is None else self.length_s
         problems = [
-            *find_unknown_clients(table, world.num_clients),
             *table.build_invalid_row_errors(
                 start < 0, "start_s", lambda row: f"must be at least 0, got {start[row]:g}"
             ),

@@ -26,10 +26,12 @@ from typing import IO, Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import ParticipationProcess, ScenarioError
+from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
+from fedsim.core.client_names import ClientIds
 from fedsim.core.config.input_files import FileSignature, read_file_size_and_timestamps
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.file_formats import KEY, VersionedFormat
+from fedsim.participation.schedules.matrix import read_matrix, read_matrix_as_in_0_5
 from fedsim.participation.simulator import ScheduleHash, pack_cohort_bits
 from fedsim.system.files import TEMPORARY_SUFFIX, fsync_folder, reporting_disk_errors
 
@@ -114,15 +116,24 @@ def write_npz_atomically(path: Path, arrays: Mapping[str, Any]) -> None:
                 np.lib.format.write_array(member, np.asarray(value), allow_pickle=False)
 
 
-def read_schedule(path: str | Path) -> SavedSchedule:
-    """Read and validate a participation schedule file. Raise ScenarioError if it is unreadable or invalid."""
+def read_schedule(
+    path: str | Path, world: EnvironmentInfo | None = None, ids: ClientIds | None = None
+) -> SavedSchedule:
+    """Read and validate a schedule file or an availability matrix. Raise ScenarioError if it is unreadable or invalid.
+
+    A matrix's rows are matched with the clients of `world`, if it is given.
+    """
     path = Path(path)
     if path.is_dir():
         raise ScenarioError(f"{path}: is a folder, not a schedule file")
     try:
         initial_signature = read_file_size_and_timestamps(os.fspath(path))
-        if path.suffix.lower() == ".csv" and not zipfile.is_zipfile(path):
-            return _read_csv_matrix(path, initial_signature)
+        if _is_table(path):
+            is_stored = world is not None and world.client_names.is_stored_reading
+            available = read_matrix_as_in_0_5(path) if is_stored else read_matrix(path, world, ids)
+            clients, rounds = available.shape
+            matrix = np.packbits(available.T, axis=1)
+            return SavedSchedule(rounds, clients, sha256(matrix.tobytes()).hexdigest(), matrix, path, initial_signature)
         with zipfile.ZipFile(path) as archive:
             return _validate_schedule_archive(path, archive, initial_signature)
     except OSError as error:
@@ -131,23 +142,11 @@ def read_schedule(path: str | Path) -> SavedSchedule:
         raise ScenarioError(f"{path}: truncated, corrupted or not a schedule file: {error}") from None
 
 
-def _read_csv_matrix(path: Path, signature: FileSignature) -> SavedSchedule:
-    """Read a row of 0 and 1 for each client. If the first cell is neither, the first row and column hold names."""
-    reader = csv.reader(path.read_text("utf-8-sig").splitlines())
-    rows = [(reader.line_num, [cell.strip().removesuffix(".0") for cell in row]) for row in reader if row]
-    rounds = len(rows[0][1]) if rows else 0
-    if rows and rows[0][1][0] not in ("0", "1"):
-        if rounds > 3 and {*rows[0][1][1:]} <= {"0", "1"}:
-            raise ScenarioError(f"{path}:1: the clients have names, but the rounds have none; add a header line")
-        rows = [(line, cells[1:]) for line, cells in rows[1:]]
-        rounds -= 1
-    if not rows or not rounds:
-        raise ScenarioError(f"{path}: needs a row for each client and a column for each round, separated by commas")
-    for line, cells in rows:
-        if len(cells) != rounds or not {*cells} <= {"0", "1"}:
-            raise ScenarioError(f"{path}:{line}: needs 0 or 1 for each of the {rounds} rounds")
-    matrix = np.packbits(np.array([cells for _, cells in rows]).T == "1", axis=1)
-    return SavedSchedule(rounds, len(rows), sha256(matrix.tobytes()).hexdigest(), matrix, path, signature)
+def _is_table(path: Path) -> bool:
+    if not zipfile.is_zipfile(path):
+        return path.suffix.lower() != ".npz"
+    with zipfile.ZipFile(path) as archive:  # A workbook, or a zipped table.
+        return path.suffix.lower() != ".npz" and not any(name.endswith(".npy") for name in archive.namelist())
 
 
 def _validate_schedule_archive(path: Path, archive: zipfile.ZipFile, initial_signature: FileSignature) -> SavedSchedule:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from functools import lru_cache, partial
 from math import isfinite
@@ -14,9 +14,12 @@ import numpy.typing as npt
 from fedsim import optimizers
 from fedsim.core import EnvironmentInfo, LocalTrainingConfig, ScenarioError, Strategy
 from fedsim.core.client_clustering import ClusteredStrategy
+from fedsim.core.client_names import ClientNames
+from fedsim.core.config.input_files import iterate_input_files
+from fedsim.data.client_naming import predict_client_names
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
-from fedsim.scenario.checks.needs import check_needs
+from fedsim.scenario.checks.needs import check_needs, walk_configs
 from fedsim.scenario.checks.privacy_validity import check_epsilon_is_valid
 from fedsim.scenario.checks.strategy.clustered_strategies import check_per_cluster_aggregation_rules
 from fedsim.scenario.checks.triggers import ProblemIterator, get_config_field_defaults, list_checks, register_check
@@ -99,11 +102,29 @@ def run_section_validation_method(
     yield from (((section, *filter(None, key.split("."))), message) for key, message in problems)
 
 
+def names_client_file(sections: Iterable[Any], folder: str) -> bool:
+    """Return whether one of the sections reads a file that refers to clients."""
+    configs = (config for section in sections for _, config in walk_configs(section, ()))
+    return any(hasattr(config, "client_ids") and any(iterate_input_files(config, folder)) for config in configs)
+
+
+def predict_environment(
+    data: Any, folder: str, sections: Iterable[Any], seed: int = 0, count: int | None = None
+) -> EnvironmentInfo | None:
+    """Return the clients against which `sections` are checked, or None if that must wait until the data are loaded."""
+    count = count or data.num_clients
+    if count is None:
+        return None
+    names = predict_client_names(data, count)
+    if names is None and names_client_file(sections, folder):
+        return None
+    return EnvironmentInfo(seed, count, folder=folder, client_names=names or ClientNames.create())
+
+
 @register_check("participation")
 def check_participation_fits_client_count(data: Any, participation: Participation, folder: str) -> ProblemIterator:
     """Check the client IDs, list lengths and cohort sizes under `participation:` against the number of clients."""
-    if data.num_clients is not None:
-        world = EnvironmentInfo(0, data.num_clients, folder=folder)
+    if (world := predict_environment(data, folder, [participation])) is not None:
         yield from run_section_validation_method(
             "participation", participation, world, participation.find_client_count_problems
         )

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.core import EnvironmentInfo
 from fedsim.participation import Participation
 from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.devices import Devices
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.selector import Selection
-from fedsim.scenario.checks.consistency import run_section_validation_method
+from fedsim.scenario.checks.consistency import predict_environment, run_section_validation_method
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 
@@ -28,12 +27,10 @@ def check_strategy_probability_list_length(data: Any, strategy: Any) -> ProblemI
 @register_check("strategy.find_problems_in", "strategy.problems_in", for_each_strategy=True)
 def check_strategy_fits_client_count(data: Any, strategy: Any, folder: str) -> ProblemIterator:
     """Check a strategy's options against the number of clients, for example the size of a gossip graph."""
-    if data.num_clients is not None:
+    if (world := predict_environment(data, folder, [strategy])) is not None:
         # Plugins written for release 0.2 call the method `problems_in`.
         check = getattr(strategy, "find_problems_in", None) or strategy.problems_in
-        yield from run_section_validation_method(
-            "strategy", strategy, EnvironmentInfo(0, data.num_clients, folder=folder), check
-        )
+        yield from run_section_validation_method("strategy", strategy, world, check)
 
 
 @register_check("devices")
@@ -43,7 +40,8 @@ def check_device_speeds_fit_client_count(
     """Check that every client has a device speed and that there are enough clients to invite."""
     if data.num_clients is None:
         return
-    yield from run_section_validation_method("devices", devices, EnvironmentInfo(0, data.num_clients, folder=folder))
+    if (world := predict_environment(data, folder, [devices])) is not None:
+        yield from run_section_validation_method("devices", devices, world)
     selection = participation.select if isinstance(participation.select, Selection) else participation
     size = selection.size if isinstance(selection, Selection | Uniform) else 0
     if devices.count_invited_clients(size) > data.num_clients:

@@ -8,7 +8,7 @@ from fedsim.core import EnvironmentInfo, LocalTrainingConfig, Rule
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
-from fedsim.scenario.checks.consistency import run_section_validation_method
+from fedsim.scenario.checks.consistency import predict_environment, run_section_validation_method
 from fedsim.scenario.checks.no_participants import explain_why_no_client_update_arrives
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
@@ -53,9 +53,9 @@ def check_async_update_buffer_can_fill(
     folder: str,
 ) -> ProblemIterator:
     """Reject availability and deadlines under which an asynchronous server would never receive an update."""
-    if not server.simulates_update_arrival_times or data.num_clients is None:
+    world = predict_environment(data, folder, (participation, devices), seed)
+    if not server.simulates_update_arrival_times or world is None:
         return
-    world = EnvironmentInfo(seed, data.num_clients, folder=folder)
     if (
         explanation := explain_why_no_client_update_arrives(
             participation, devices, client.local_steps, world, ALL_ROUNDS

@@ -7,10 +7,11 @@ from dataclasses import replace
 from math import prod
 
 from fedsim.compression.none import NoCompression
-from fedsim.core import EnvironmentInfo, Problem, Strategy
+from fedsim.core import Problem, Strategy
 from fedsim.core.contracts import Ids
 from fedsim.data.table import Table
 from fedsim.data.text import Text
+from fedsim.scenario.checks.consistency import predict_environment
 from fedsim.scenario.checks.features import HUGE_VECTOR_SIZE
 from fedsim.scenario.checks.idle_settings import (
     find_empty_shares,
@@ -59,7 +60,10 @@ def explain_missing_participants(scenario: Scenario, num_clients: int | None = N
     # A buffered server waits for its updates, however many rounds that takes. Another check rejects it if none arrive.
     if count is None or scenario.buffered_server is not None:
         return None
-    world = EnvironmentInfo(scenario.seed, count, folder=scenario.folder)
+    sections = scenario.participation, scenario.devices
+    world = predict_environment(scenario.data, scenario.folder, sections, scenario.seed, count)
+    if world is None:
+        return None
     steps = scenario.client.local_steps
     return explain_why_no_client_update_arrives(scenario.participation, scenario.devices, steps, world, scenario.rounds)
 

@@ -1,0 +1,149 @@
+"""Who a client is. Every file that mentions clients finds them here.
+
+A client has a position, from 0, which is its ID everywhere in a run. It also has a name if the data give it one. A
+label is what a file writes for a client.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Sequence
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Literal
+
+from fedsim.core.config.saved_scenarios import get_first_format
+
+ClientIds = Literal["names", "positions"]
+"""What the labels of a file are."""
+UNKNOWN = -1
+_NUMBER = re.compile(r"[-+]?[0-9]{1,40}(?![.,]000$)([.,][0-9]{0,40})?([eE][-+]?[0-9]{1,2})?")
+"""1.000 is left out, because it may mean a thousand."""
+
+
+@dataclass(frozen=True)
+class ClientMatch:
+    """The position of each label, or UNKNOWN; the valid labels, for an error; and a warning about the reading."""
+
+    positions: list[int]
+    allowed: str
+    warning: str | None = None
+
+
+@dataclass(frozen=True)
+class ClientNames:
+    """The names of a dataset's clients.
+
+    Attributes
+    ----------
+    names : the name of each position, or None if the clients have none.
+    is_stored_reading : whether the run began before release 0.6, and so reads its files by position as it did then.
+
+    Examples
+    --------
+    >>> clients = ClientNames(("1", "2", "3"))
+    >>> clients.find(["3"], 3).positions, clients.find(["0", "2"], 3).positions
+    ([2], [0, 2])
+    >>> clients.find(["1"], 3).positions, clients.find(["1"], 3, "positions").positions
+    ([0], [1])
+    """
+
+    names: tuple[str, ...] | None = None
+    is_stored_reading: bool = False
+
+    @classmethod
+    def create(cls, names: Sequence[str] | None = None, first_format: int | None = None) -> ClientNames:
+        """Return the names for a run that began in `first_format`, or else for the run that is being loaded."""
+        if (first_format := first_format or get_first_format()) is not None and first_format < 5:
+            return cls(is_stored_reading=True)
+        are_positions = names is None or all(name == str(position) for position, name in enumerate(names))
+        return cls() if names is None or are_positions else cls(tuple(names))
+
+    def select(self, first: int, size: int) -> ClientNames:
+        """Return the names of consecutive clients."""
+        return self if self.names is None else ClientNames(self.names[first : first + size])
+
+    def find(self, labels: Sequence[str], count: int, ids: ClientIds | None = None) -> ClientMatch:
+        """Find some of `count` clients. Without `ids`, the labels are names, unless more of them fit as positions."""
+        numbers = map(parse_whole_number, labels)
+        by_position = [number if number is not None and 0 <= number < count else UNKNOWN for number in numbers]
+        numbered = f"clients are numbered 0 to {count - 1}"
+        if self.names is None:
+            has_text = any(parse_whole_number(label) is None and re.search(r"[^\W\d]", label) for label in labels)
+            hint = "; if the data name them, remove data.clients" if has_text else ""
+            return ClientMatch(by_position, numbered + hint)
+        by_name = self.find_by_name(labels)
+        if ids == "positions":
+            return ClientMatch(by_position, numbered)
+        if ids is None and by_position.count(UNKNOWN) < by_name.count(UNKNOWN):
+            return ClientMatch(by_position, numbered, self._describe_positions(labels, by_position))
+        warning = None
+        if ids is None and UNKNOWN not in by_position and by_position != by_name:
+            row = next(row for row, position in enumerate(by_position) if position != by_name[row])
+            other = f"counted from 0, {labels[row].strip()} would be the client {self.names[by_position[row]]}"
+            warning = f"its numbers are read as the data's client names; {other}; {_ask('names', 'positions')}"
+        return ClientMatch(by_name, f"the data's clients are {self.describe()}", warning)
+
+    def find_rows(self, labels: Sequence[str] | None, count: int, ids: ClientIds | None = None) -> ClientMatch:
+        """Find the clients of a file with one row for each. If no label is of use, the rows' order counts."""
+        in_order = list(range(count))
+        if labels is not None:
+            match = self.find(labels, count, ids)
+            is_named = self.names is not None and ids != "positions" and max(self.find_by_name(labels)) != UNKNOWN
+            if UNKNOWN not in match.positions or (self.names is not None and ids == "names"):
+                return match
+            # R and spreadsheets count from 1.
+            from_one = [(parse_whole_number(label) or 0) - 1 for label in labels]
+            if sorted(from_one) == in_order and not is_named:
+                in_order = from_one
+            elif is_named:
+                return match
+        warning = None
+        if self.names is not None and ids != "positions":
+            order = f"its rows go to the clients in their order: {self.describe()}"
+            warning = f"{order}; begin each row with its client's name, or set `client_ids: positions` to confirm"
+        return ClientMatch(in_order, "", warning)
+
+    def find_by_name(self, labels: Sequence[str]) -> list[int]:
+        """Return the position of each name, or UNKNOWN. Case and a number's spelling count only to tell names apart."""
+        exact = {_strip(name): position for position, name in enumerate(self.names or ())}
+        loose: dict[str, int] = {}
+        for name, position in exact.items():
+            loose[_fold(name)] = UNKNOWN if _fold(name) in loose else position
+        return [exact.get(_strip(label), loose.get(_fold(label), UNKNOWN)) for label in labels]
+
+    def describe(self) -> str:
+        """List the first names."""
+        names = self.names or ()
+        return ", ".join(name[:40] for name in names[:8]) + (", ..." if len(names) > 8 else "")
+
+    def _describe_positions(self, labels: Sequence[str], positions: Sequence[int]) -> str:
+        row = next(row for row, position in enumerate(positions) if position != UNKNOWN)
+        example = f"{labels[row].strip()} is the client {(self.names or ())[positions[row]]}"
+        return f"its numbers are read as positions from 0, so {example}; {_ask('positions', 'names')}"
+
+
+def parse_whole_number(label: str) -> int | None:
+    """Return the whole number that a label spells, or None.
+
+    >>> [parse_whole_number(label) for label in (" 07", "7,0", "7.000000e+00", "7.5", "Oslo")]
+    [7, 7, 7, None, None]
+    """
+    if not _NUMBER.fullmatch(label := label.strip()):
+        return None
+    number = Decimal(label.replace(",", "."))
+    return int(number) if number == int(number) else None
+
+
+def _ask(taken: str, other: str) -> str:
+    return f"set `client_ids: {taken}` to confirm, or `client_ids: {other}`"
+
+
+def _strip(label: str) -> str:
+    return unicodedata.normalize("NFC", label.strip())
+
+
+def _fold(label: str) -> str:
+    number = parse_whole_number(label)
+    return _strip(label).casefold() if number is None else str(number)

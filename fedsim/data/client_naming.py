@@ -1,0 +1,31 @@
+"""The names that a dataset gives its clients, before and after it is loaded."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from fedsim.core import ClientData, ScenarioError
+from fedsim.core.client_names import ClientNames
+from fedsim.data.partitioned import Partitioned
+from fedsim.data.partitions.indices import find_indices
+from fedsim.data.partitions.natural import Natural
+
+
+def get_client_names(data: ClientData, first_format: int | None = None) -> ClientNames:
+    """Return the names of loaded data's clients, for a run that began in `first_format`."""
+    names = data.names_of_clients if isinstance(data, Partitioned) else None
+    return ClientNames.create(names if names and len(names) == data.num_clients else None, first_format)
+
+
+def predict_client_names(config: Any, count: int) -> ClientNames | None:
+    """Return the names of a dataset's `count` clients without loading it, or None if only its content can tell."""
+    partition = getattr(config, "partition", None)
+    if (fixed := find_indices(partition)) is not None:
+        try:
+            names = fixed.list_client_names()
+        except ScenarioError:  # The partition reports it.
+            return None
+        return ClientNames.create(names if len(names) == count else None)
+    has_ids = isinstance(partition, Natural) or (config.dataset != "text" and getattr(config, "client", None))
+    is_open = config.num_clients is None
+    return None if has_ids or is_open or config.dataset in ("femnist", "heart-disease") else ClientNames.create()

@@ -1,0 +1,208 @@
+"""Read an availability matrix: a table with a row for each client and a column for each round."""
+
+from __future__ import annotations
+
+import csv
+import re
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import islice, pairwise
+from pathlib import Path
+
+import numpy as np
+
+from fedsim.core import EnvironmentInfo, Problem, ScenarioError
+from fedsim.core.client_names import UNKNOWN, ClientIds, parse_whole_number
+from fedsim.core.rng import Mask
+from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
+from fedsim.tabular.formats import TableFormatCandidate, list_table_format_candidates
+from fedsim.tabular.header import SAMPLE_ROWS, drop_trailing_empty_cells
+from fedsim.tabular.numbers import normalize_number_text
+from fedsim.tabular.row_readers import Record, iterate_text_records
+from fedsim.tabular.skipped_rows import (
+    ABOVE,
+    COMMENT,
+    REPEATED,
+    SUMMARY,
+    SUMMARY_NAME,
+    describe_skipped_lines,
+    warn_about_reading,
+    warn_once,
+)
+
+_WORDS = {
+    **dict.fromkeys(("true", "t", "yes", "wahr", "vrai"), True),
+    **dict.fromkeys(("false", "f", "no", "falsch", "faux"), False),
+}
+
+
+@dataclass(frozen=True)
+class _Rows:
+    """The clients' rows without their labels, and the header, which has a cell for each round."""
+
+    records: list[Record]
+    labels: list[str] | None
+    header: Record | None
+
+
+def read_matrix(path: Path, world: EnvironmentInfo | None = None, ids: ClientIds | None = None) -> Mask:
+    """Return who is available, as (clients, rounds). The rows are in the order of `world`'s clients, if it is given.
+
+    Raises
+    ------
+    ScenarioError : a cell is not 0, 1, true or false, or the rows do not match the clients.
+    """
+    records = _read_records(path)
+    rows = _separate_names(records, None if world is None else world.num_clients)
+    matrix = _parse_cells(path, rows)
+    return matrix if world is None else matrix[np.argsort(_find_clients(path, rows, world, ids))]
+
+
+def _parse_bit(cell: str) -> bool | None:
+    if cell in ("0", "1"):
+        return cell == "1"
+    if cell.lower() in _WORDS:
+        return _WORDS[cell.lower()]
+    number = normalize_number_text(cell, "point") or normalize_number_text(cell, "comma") or "nan"
+    return {0.0: False, 1.0: True}.get(float(number))
+
+
+def _count_bits(cells: list[str]) -> int:
+    bits = {cell for cell in set(cells) if _parse_bit(cell.strip()) is not None}
+    return sum(cell in bits for cell in cells)
+
+
+def _rate_format(candidate: TableFormatCandidate) -> tuple[float, int]:
+    """Return the share of the cells that are bits, and their number."""
+    rows: list[list[str]] = []
+    with suppress(ReadError):  # With a wrong delimiter, quotes may seem unbalanced.
+        rows.extend(drop_trailing_empty_cells(cells) for _, cells in islice(candidate.records(), SAMPLE_ROWS))
+    cells = [cell for row in rows if row and not row[0].startswith("#") for cell in row[:SAMPLE_ROWS]]
+    bits = _count_bits(cells)
+    return bits / max(1, len(cells)), bits
+
+
+def _read_records(path: Path) -> list[Record]:
+    """Return the header, if there is one, and the clients' rows."""
+    candidates = list_table_format_candidates(path)
+    first = candidates[0]
+    if first.delimiter is not None:
+        # NumPy's savetxt separates by spaces.
+        candidates.append(replace(first, records=partial(iterate_text_records, first.text, " ", path), delimiter=" "))
+        # Otherwise a delimiter that does not occur would read "1,0" as one number.
+        candidates = [one for one in candidates if one is first or str(one.delimiter) in first.text]
+    records: list[Record] = []
+    skipped: dict[str, list[int]] = {ABOVE: [], COMMENT: [], REPEATED: [], SUMMARY: []}
+    for line, written in max(candidates, key=_rate_format).records():
+        cells = drop_trailing_empty_cells([cell.strip() for cell in written])
+        if cells and cells[0].startswith(("#", "```")) and _count_bits(cells[1:]) < max(1, len(cells) - 1):
+            skipped[COMMENT].append(line)
+        elif records and cells == records[0][1] and _count_bits(cells[1:]) < len(cells) - 1:
+            skipped[REPEATED].append(line)
+        elif cells:
+            records.append((line, cells))
+    while records and SUMMARY_NAME.fullmatch(records[-1][1][0]):
+        skipped[SUMMARY].append(records.pop()[0])
+    # A title has no bits, and is narrower than the table.
+    while len(records) > 1 and not _count_bits(records[0][1]) and _is_title(records[0][1], records[-1][1]):
+        skipped[ABOVE].append(records.pop(0)[0])
+    if not any(_count_bits(cells) for _, cells in records):
+        raise ReadError(path, "needs a row for each client, with 0 or 1 for each round", 1)
+    if warning := describe_skipped_lines(skipped):
+        warn_once(path, warning)
+    return records
+
+
+def _is_title(cells: list[str], last: list[str]) -> bool:
+    return sum(map(bool, cells)) < len(last) - 1 or (len(cells) == 1 and len(last) == 2 and " " in cells[0])
+
+
+def _separate_names(records: list[Record], count: int | None) -> _Rows:
+    """Split off the header and the column of labels, if there are any."""
+    first = records[0][1]
+    header = records[0] if len(records) > 1 and _is_header(first, records[1:], count) else None
+    body = records[1:] if header else records
+    column = [cells[0] for _, cells in body]
+    if header and len(first) == len(body[0][1]) - 1:  # R writes no cell above the labels.
+        return _Rows([(line, cells[1:]) for line, cells in body], column, header)
+    bits = _count_bits(column)
+    if len(set(column)) < len(column):
+        has_labels = 2 * bits < len(column)
+    elif bits < len(column):
+        has_labels = len(body[0][1]) > 1
+    else:  # One or two clients may be called 0 and 1. A round is named like the next round.
+        has_labels = header is not None and len(first) > 1 and _find_pattern(first[0]) != _find_pattern(first[1])
+    if not has_labels:
+        return _Rows(body, None, header)
+    return _Rows([(line, cells[1:]) for line, cells in body], column, header and (header[0], first[1:]))
+
+
+def _is_header(first: list[str], below: list[Record], count: int | None) -> bool:
+    rounds = first[1:] or first
+    bits = _count_bits(rounds)
+    if not first[0] or not bits:
+        return True
+    numbers = list(map(parse_whole_number, rounds))
+    if None in numbers or not all(a < b for a, b in pairwise(map(int, filter(None, numbers)))):
+        return False
+    if len(rounds) - bits > 1:
+        return True
+    # The rounds 0, 1 and 2 look much like a client's row.
+    if len(set(numbers)) < len(numbers):
+        return False
+    if count is not None:
+        return len(below) == count and numbers[0] in (0, 1)
+    return bits < len(rounds) and first[0] != first[1]
+
+
+def _find_pattern(name: str) -> str:
+    return re.sub("[0-9]+", "0", name)
+
+
+def _parse_cells(path: Path, rows: _Rows) -> Mask:
+    width = len((rows.header or rows.records[0])[1])
+    bits = {cell: _parse_bit(cell) for _, cells in rows.records for cell in set(cells)}
+    problems = []
+    for line, cells in rows.records:
+        if len(cells) != width or not cells:
+            problems.append(Problem(str(path), line, 1, "", f"has {len(cells)} rounds instead of {width}"))
+        elif wrong := [round for round, cell in enumerate(cells, 1) if bits[cell] is None]:
+            message = f"must be 0, 1, true or false, got {cells[wrong[0] - 1][:40]!r}"
+            problems.append(Problem(str(path), line, 1, f"round {wrong[0]}", message))
+    raise_if_file_has_problems(path, problems)
+    return np.array([[bits[cell] for cell in cells] for _, cells in rows.records], bool)
+
+
+def _find_clients(path: Path, rows: _Rows, world: EnvironmentInfo, ids: ClientIds | None) -> list[int]:
+    names, count = world.client_names, world.num_clients
+    header = [] if rows.header is None else rows.header[1]
+    names_columns = any(parse_whole_number(cell) is None for cell in header) and names.names is not None
+    if names_columns and UNKNOWN not in names.find_by_name(header):
+        raise ReadError(path, "has a column for each client; transpose it, so that each has a row")
+    if len(rows.records) != count:
+        hint = "; if its columns are the clients, transpose it" if len(rows.records[0][1]) == count else ""
+        raise ReadError(path, f"has rows for {len(rows.records)} clients, but the scenario has {count}{hint}")
+    match = names.find_rows(rows.labels, count, ids)
+    problems, seen = [], set()
+    for (line, _), label, position in zip(rows.records, rows.labels or (), match.positions, strict=False):
+        if position == UNKNOWN:
+            advice = "correct it, or set `client_ids: positions` to go by the rows' order"
+            problems.append(Problem(str(path), line, 1, "", f"{label!r} does not exist ({match.allowed}); {advice}"))
+        elif position in seen:
+            problems.append(Problem(str(path), line, 1, "", f"{label!r} is listed twice"))
+        seen.add(position)
+    raise_if_file_has_problems(path, problems)
+    warn_about_reading(path, match.warning)
+    return match.positions
+
+
+def read_matrix_as_in_0_5(path: Path) -> Mask:
+    """Read the matrix of a stored run. If the first cell is not 0 or 1, the first row and column hold names."""
+    reader = csv.reader(path.read_text("utf-8-sig").splitlines())
+    rows = [[cell.strip().removesuffix(".0") for cell in row] for row in reader if row]
+    if rows and rows[0][0] not in ("0", "1"):
+        rows = [cells[1:] for cells in rows[1:]]
+    if not rows or any(len(cells) != len(rows[0]) or not {*cells} <= {"0", "1"} for cells in rows):
+        raise ScenarioError(f"{path}: needs a row for each client, with 0 or 1 for each round")
+    return np.array([[cell == "1" for cell in cells] for cells in rows], bool)

@@ -1,0 +1,72 @@
+"""Find out whether a stored run of release 0.5 or earlier read an input file otherwise than a new run does."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from fedsim.core import EnvironmentInfo, ScenarioError
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.data import Partitioned
+from fedsim.data.client_naming import get_client_names, predict_client_names
+from fedsim.data.partitions.indices import find_indices
+from fedsim.participation.devices import build_process_and_clock
+from fedsim.scenario.checks.consistency import names_client_file
+from fedsim.scenario.scenario import Scenario
+from fedsim.strategies.gossip import Gossip
+
+_COMPARED_ROUNDS = 10_000
+
+
+def misread_client_files(scenario: Scenario) -> bool:
+    """Return whether a matrix, a trace, a device file or a graph went to other clients or rounds."""
+    sections = scenario.participation, scenario.devices, scenario.strategy
+    return names_client_file(sections, scenario.folder) and _reads_differently(scenario, _read_client_files)
+
+
+def misread_split_file(scenario: Scenario) -> bool:
+    """Return whether a split file gave the clients other examples."""
+    has_split = find_indices(getattr(scenario.data, "partition", None)) is not None
+    return has_split and _reads_differently(scenario, _read_split)
+
+
+def _reads_differently(scenario: Scenario, read: Callable[[Scenario], list[Any]]) -> bool:
+    def read_as_in(first_format: int) -> list[Any] | None:
+        try:
+            with loading_saved_scenario(first_format=first_format):
+                return read(scenario)
+        except ScenarioError:
+            return None
+
+    old = read_as_in(4)
+    # If the old reading fails, no stored run has these files.
+    if old is None:
+        return False
+    new = read_as_in(5)
+    return new is None or not all(map(np.array_equal, old, new))
+
+
+def _read_client_files(scenario: Scenario) -> list[Any]:
+    count = scenario.num_clients
+    names = None if count is None else predict_client_names(scenario.data, count)
+    if count is None or names is None:
+        data = scenario.load_data()
+        count, names = data.num_clients, get_client_names(data)
+    world = EnvironmentInfo(
+        scenario.seed, count, lambda: scenario.load_data().label_counts(), scenario.folder, client_names=names
+    )
+    process, clock = build_process_and_clock(scenario.participation, scenario.devices, world)
+    values: list[Any] = [process.cohort(round) for round in range(1, min(scenario.rounds, _COMPARED_ROUNDS) + 1)]
+    if clock is not None:
+        values += [clock.steps_per_s, clock.up_bytes_per_s, clock.down_bytes_per_s]
+    if isinstance(scenario.strategy, Gossip):
+        graph = scenario.strategy.get_graph(world, 1)
+        values += [graph.receivers, graph.senders]
+    return values
+
+
+def _read_split(scenario: Scenario) -> list[Any]:
+    data = scenario.load_data()
+    return [data.order, data.offsets] if isinstance(data, Partitioned) else []
