@@ -239,7 +239,8 @@ class Evaluator:
         ScenarioError : the outputs do not fit the targets, or the loss of one example depends on the other example.
         """
         # The targets must differ, or a loss that mixes up the examples would go unnoticed.
-        others = (self._test.y != self._test.y[0]).reshape(len(self._test), -1).any(1)
+        first = self._test.y if isinstance(self._test.y, np.ndarray) else self._test.y[:8]  # Masks may be on disk.
+        others = (first != first[0]).reshape(len(first), -1).any(1)
         pair = [0, int(others.argmax()) or min(1, len(self._test) - 1)]
         if self._loss.is_custom and self._scorer.targets.shape == (2,) and not is_loading_saved_scenario():
             # A survival loss shows that it couples examples only if they have events.
@@ -277,7 +278,7 @@ class Evaluator:
             with self._evaluating():
                 if self._is_custom:
                     random_generators.seed_global_generators(self._key, self._device)
-                return float(self._loss.compute_batch_mean(output, copy_to_tensor(self._test.y, self._device)))
+                return float(self._loss.compute_batch_mean(output, copy_to_tensor(self._test.y[:], self._device)))
         total = weight = 0.0
         # The built-in `sum` rounds differently in different versions of Python.
         for loss, counted in parts:

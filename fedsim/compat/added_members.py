@@ -40,9 +40,9 @@ class HiddenHelper:
 
 
 class HiddenField(HiddenHelper):
-    """A user's dataclass field with the name of a later method. `helper` is its default, or MISSING.
+    """A user's dataclass field with the name of a later member. `helper` is its default, or MISSING.
 
-    fedsim gets the method where its code spells out the name, and the value where it loops over the fields.
+    fedsim gets the member where its code spells out the name, and the value where it loops over the fields.
     """
 
     def __get__(self, instance: object, owner: type) -> Any:
@@ -50,7 +50,8 @@ class HiddenField(HiddenHelper):
         code = caller.f_code
         is_spelled_out = dis.opname[code.co_code[caller.f_lasti]].startswith("LOAD_") or self.name in code.co_consts
         if caller.f_globals.get("__name__", "").startswith("fedsim.") and (instance is None or is_spelled_out):
-            return getattr_static(self.base, self.name).__get__(instance, owner)
+            member = getattr_static(self.base, self.name)
+            return member.__get__(instance, owner) if hasattr(type(member), "__get__") else member
         value = getattr(instance, "__dict__", {}).get(self.name, self.helper)
         # If `dataclass` saw a Field again after naming it, it would replace this descriptor with the default.
         if isinstance(value, Field) and value.name:

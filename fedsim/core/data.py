@@ -52,6 +52,7 @@ class TargetSpec:
     has_masked_targets : whether some targets are -100, which all losses and metrics ignore.
     input_shape : the shape of one example's features, which tells masks from other arrays.
     ignores_padding : whether a crop pads a mask with -100 even if the data has no such targets.
+    stays_in_place : whether the target is no mask or map, whatever its shape.
 
     Examples
     --------
@@ -68,6 +69,7 @@ class TargetSpec:
     has_masked_targets: bool = False
     input_shape: tuple[int, ...] = field(default=(), compare=False, repr=False)
     ignores_padding: bool = field(default=False, repr=False)
+    stays_in_place: bool = field(default=False, repr=False)
 
     @property
     def kind(self) -> TargetKind:
@@ -95,7 +97,7 @@ class TargetSpec:
         They have the image's size, or that size scaled by one factor. One more axis may hold channels.
         """
         image = self.image_size
-        if not image or len(self.shape) - len(image) not in (0, 1):
+        if self.stays_in_place or not image or len(self.shape) - len(image) not in (0, 1):
             return None
         choices = [tuple(range(first, first + len(image))) for first in (-len(image), -len(self.shape))]
         sizes = {axes: tuple(self.shape[axis] for axis in axes) for axes in choices}
@@ -136,7 +138,8 @@ class TargetSpec:
         shape = getattr(data, "target_shape", ())
         input_shape = tuple(getattr(data, "input_shape", ()))
         ignores_padding = getattr(data, "ignores_padding", False)
-        return cls(shape, data.num_classes, np.dtype(features).kind == "i", masked, input_shape, ignores_padding)
+        stays = getattr(data, "targets_stay_in_place", False)
+        return cls(shape, data.num_classes, np.dtype(features).kind == "i", masked, input_shape, ignores_padding, stays)
 
     if TYPE_CHECKING:  # Names of release 0.2.
         of = from_data

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -57,6 +57,11 @@ class FeatureShift:
             rotate(masks, turns, (axes[-2], axes[-1]))
             masks.setflags(write=False)
         return turned
+
+    def reverse(self) -> FeatureShift:
+        """Return the shift with the opposite rotations."""
+        turns, test_turns = (None if one is None else -one % 4 for one in (self.turns, self.test_turns))
+        return replace(self, turns=turns, test_turns=test_turns)
 
     def check_features(self, shape: tuple[int, ...], *, are_floats: bool) -> None:
         """Raise ScenarioError if examples of this shape and type cannot be changed."""

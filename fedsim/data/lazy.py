@@ -23,6 +23,7 @@ import numpy.typing as npt
 from fedsim.core import Examples, ScenarioError, rng
 from fedsim.core.config.saved_scenarios import began_before_format
 from fedsim.data.feature_shift import FeatureShift
+from fedsim.data.lazy_masks import LazyMasks
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.normalization import ChannelStatistics, Normalization
@@ -173,7 +174,9 @@ class LazyData(Partitioned):
 
     def select_examples(self, index: Ints) -> Examples:
         """Select examples by their indices in the whole dataset, without reading their features yet."""
-        return Examples(cast("Any", replace(self.features, rows=self.features.rows[index])), self.y[index])
+        y: Any = self.y
+        x: Any = replace(self.features, rows=self.features.rows[index])
+        return Examples(x, cast("Any", y.select(index)) if isinstance(y, LazyMasks) else y[index])
 
     def batches(self, clients: Ints, positions: Ints, sizes: Ints, round: int, first: int) -> Examples:
         """Read the training batches of several clients and local steps from disk, with new random augmentation.
@@ -196,10 +199,15 @@ class LazyData(Partitioned):
             rng.derive_rng_key(features.seed, "lazy.train", round), clients[:, None, None], step_numbers, positions
         )
         used = (np.arange(width) < sizes[:, :, None]).reshape(-1)
-        x = features.read(features.rows[index.reshape(-1)[used]], keys.reshape(-1)[used], training=True)
-        if not used.all():  # Padding repeats the previous example instead of reading it again.
-            x = x[np.maximum(np.cumsum(used) - 1, 0)]
-        return Examples(x.reshape(count, steps * width, *features.example_shape), self.y[index])
+
+        def read(array: LazyArray | LazyMasks) -> Array:
+            values = array.read(array.rows[index.reshape(-1)[used]], keys.reshape(-1)[used], training=True)
+            if not used.all():  # Padding repeats the previous example instead of reading it again.
+                values = values[np.maximum(np.cumsum(used) - 1, 0)]
+            return values.reshape(count, steps * width, *array.shape[1:])
+
+        y: Any = self.y
+        return Examples(read(features), read(y) if isinstance(y, LazyMasks) else y[index])
 
 
 def create_row_number_placeholders(start: int, stop: int) -> Ints:
@@ -258,6 +266,16 @@ def attach_lazy_example_reader(
     values = {field.name: getattr(numbered, field.name) for field in fields(Partitioned)}
     test = Examples(cast("Any", replace(x, rows=test_rows)), y_test)
     return LazyData(**values | {"x": x, "y": y, "test": test, "divisor": divisor, "mean": x.mean, "std": x.std})
+
+
+def attach_lazy_masks(data: LazyData, reader: ExampleReader, codes: Ints, classes: Ints) -> LazyData:
+    """Replace the placeholders for the targets with masks. `reader` has the images' rows, and returns `codes`."""
+    assert data.test is not None
+    x, x_test = data.features, cast("LazyArray", data.test.x)
+    turns = None if x.shift is None else x.shift.turns
+    y: Any = LazyMasks(reader, x.rows, (x.shape[-2], x.shape[-1]), codes, classes, turns)
+    test = Examples(data.test.x, replace(y, rows=x_test.rows))
+    return replace(data, y=y, test=test, num_classes=int(classes.max()) + 1, values=None)
 
 
 def _allocate_aligned_array(shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:

@@ -45,6 +45,7 @@ class Partitioned:
     input_fields : the named arrays that a row of `x` consists of, if the inputs are a dict.
     has_masked_targets : whether some targets are -100, which the loss and the metrics ignore.
     ignores_padding : whether a crop pads the masks with -100.
+    targets_stay_in_place : whether the targets are no masks or maps, whatever their shape.
     clean_y : the right labels, if `y` has label noise.
     shift : the rotation and the noise that are applied when a row of `x` is read.
     domains : the domain of each example, if there are several.
@@ -73,6 +74,7 @@ class Partitioned:
     input_fields: InputFields | None = field(default=None, kw_only=True)
     has_masked_targets: bool = field(default=False, kw_only=True)
     ignores_padding: bool = field(default=False, kw_only=True)
+    targets_stay_in_place: bool = field(default=False, kw_only=True)
     clean_y: TargetArray | None = field(default=None, kw_only=True)
     shift: FeatureShift | None = field(default=None, kw_only=True)
     domains: ExampleDomains | None = field(default=None, kw_only=True)

@@ -41,6 +41,7 @@ def take_server_examples(
         raise ScenarioError(f"{key}: must be at most {len(spare)}, so that each client keeps an example, got {count}")
     taken = spare[:count]
     examples = data.restore_labels(data.order[taken]).select_examples(data.order[taken])
+    examples = Examples(examples.x[:], examples.y[:])  # Lazy data are read now.
     sizes = data.num_examples - np.bincount(owners[taken], minlength=data.num_clients)
     order = np.delete(data.order, taken)
     offsets = np.concatenate([[0], np.cumsum(sizes)])

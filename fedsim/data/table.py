@@ -72,8 +72,9 @@ class Table(DatasetConfig):
     dataset: Literal["table"] = "table"
     path: InputPath
     """The table file, relative to the scenario file."""
-    label: Annotated[str, MinLen(1)] | None = None
-    """The name of the column to predict. It is required, except for a language model."""
+    label: Annotated[str, MinLen(1)] | Annotated[tuple[str, ...], MinLen(1)] | None = None
+    """The name of the column to predict, or a list of numeric columns, such as `[event, time]` for survival. It is
+    required, except for a language model."""
     features: Annotated[tuple[str, ...], MinLen(1)] | Literal["all"] | None = None
     """The input columns, or `all`. Text columns are one-hot encoded. The default is every named column of numbers."""
     client: Annotated[str, MinLen(1)] | None = None
@@ -152,12 +153,12 @@ class Table(DatasetConfig):
         for index, name in enumerate(self._listed_feature_names):
             if name in self._listed_feature_names[:index]:
                 yield f"features.{index}", f"the column {name} is listed twice; remove the duplicate"
-            elif name in (self.label, self.client):
+            elif name in (*self._label_names, self.client):
                 yield (
                     f"features.{index}",
-                    f"{name} is the {'label' if name == self.label else 'client'} column; remove it from `features`",
+                    f"{name} is the {'client' if name == self.client else 'label'} column; remove it from `features`",
                 )
-        if self.client is not None and self.client == self.label:
+        if self.client in self._label_names:
             yield "client", f"{self.client} is already the label column; choose another column"
         if self.encoding is not None and not is_text_encoding(self.encoding):
             yield "encoding", f"{self.encoding!r} is not a text encoding; examples are utf-8, cp1251 and shift_jis"
@@ -182,6 +183,8 @@ class Table(DatasetConfig):
             yield "response" if self.response is None else "prompt", f"is required together with `{keys[0]}`"
         elif self.text is None and self.label is not None:
             yield "label", "cannot be combined with `response`, which is already the target; remove `label`"
+        elif len(self._label_names) > 1:
+            yield "label", "must be one column if the input is text"
         for key in ("features", "divide_by", "normalise"):
             if getattr(self, key) is not None:
                 yield (
@@ -230,7 +233,7 @@ class Table(DatasetConfig):
             if self.prompt == "instruction" and "input" in table.dropped_columns:
                 yield "input", "the column 'input' is not used; set `input: input` to add it to the prompts"
             label = table.label
-            if self.label is None:
+            if len(self._label_names) != 1:
                 return
             if label.texts is None and answers is None and not _is_regression(label, answers):
                 count = len(np.unique(label.values))
@@ -286,13 +289,19 @@ class Table(DatasetConfig):
         for array in (x, test.x):
             array.setflags(write=False)
         data = replace(split, x=x[: table.num_main_rows], test=test, divisor=divisor)
-        encoded = EncodedTable(**vars(data), label=table.label.name, encodings=encodings, client_ids=ids)
+        names = tuple(column.name for column in (table.label, *table.more_labels))
+        label = names if table.more_labels else names[0]
+        encoded = EncodedTable(**vars(data), label=label, encodings=encodings, client_ids=ids)
         return normalize_data(encoded, self.normalise)
 
     @property
     def _id_column(self) -> str | None:
         """The column of client ids or domains."""
         return self.partition.id_column if self.client is None else self.client
+
+    @property
+    def _label_names(self) -> tuple[str, ...]:
+        return (self.label,) if isinstance(self.label, str) else tuple(self.label or ())
 
     @property
     def _listed_feature_names(self) -> tuple[str, ...]:
@@ -310,7 +319,14 @@ class Table(DatasetConfig):
         columns = tuple(self.columns) or None
         dialect = TableFormatOptions(self.encoding, self.delimiter, self.sheet, columns, self.quoting, texts)
         features = self._listed_feature_names or self.features
-        options = (self.label, self._id_column, features, self.missing, self.rename_labels or {}, self.text_columns)
+        options = (
+            self._label_names,
+            self._id_column,
+            features,
+            self.missing,
+            self.rename_labels or {},
+            self.text_columns,
+        )
         hashes = [hash_input_file(InputFile(("data", key), "", path)).sha256 for key, path in paths.items()]
         identity = repr(
             (paths, hashes, dialect, self.decimal, options, is_loading_saved_scenario(), began_before_format(3))
@@ -318,7 +334,8 @@ class Table(DatasetConfig):
         table = _last_parsed.get(identity)
         if table is None:
             _last_parsed.clear()
-            names = (self.label or texts[0], self._id_column, (*self._listed_feature_names, *texts))
+            first, *others = *self._label_names, *texts
+            names = (first, self._id_column, (*self._listed_feature_names, *others))
             try:
                 files = [open_table(path, *names, dialect, self.decimal) for path in paths.values()]
                 table = _last_parsed[identity] = TableParser(files, *options).parse()
@@ -338,6 +355,8 @@ class Table(DatasetConfig):
         rows, y, texts = np.arange(len(label.values))[:, None], label.values, None
         if label.texts is not None:
             texts = np.array(label.texts)[np.unique(y).astype(np.int64)]
+        if table.more_labels:
+            y = np.column_stack([y, *(column.values for column in table.more_labels)])
         arrays: dict[str, Any] = {"x": rows[:main], "y": y[:main]}
         arrays |= zip((KEPT, f"{KEPT}_test"), table.kept, strict=False)
         if self.test_path is not None:
@@ -349,7 +368,7 @@ class Table(DatasetConfig):
                 # The id -1 marks a domain that only the test file has.
                 names = np.array([*(table.client.texts or ()), "other"])
                 arrays[f"{self._id_column}{suffix}"] = names[np.asarray(ids, np.int64)]
-        is_regression = self.label is None or _is_regression(label, answers)
+        is_regression = self.label is None or (not table.more_labels and _is_regression(label, answers))
         if self.label is None and self.client is None and getattr(self.partition, "needs_class_labels", False):
             advice = "use iid or quantity, or name a `client` column"
             raise ScenarioError(f"data.partition.kind: {self.partition.kind} needs a `label` column; {advice}")
@@ -368,7 +387,7 @@ class Table(DatasetConfig):
         return hold_out_client_test_sets(pooled, self.test_per_client, seed)
 
     def _load_as_release_0_2(self, seed: int, folder: str) -> Partitioned:
-        columns = ColumnNames(self.label, self._listed_feature_names or None, self.client)
+        columns = ColumnNames(self._label_names[0], self._listed_feature_names or None, self.client)
         arrays, is_regression = read_table_as_in_version_0_2(resolve_path(self.path, folder), columns)
         texts = None
         if arrays["y"].dtype.kind == "U":

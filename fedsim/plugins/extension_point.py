@@ -26,7 +26,7 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, ClassVar, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 from weakref import WeakSet, WeakValueDictionary
 
-from fedsim.compat.added_members import is_hidden_helper
+from fedsim.compat.added_members import HiddenField, is_hidden_helper
 from fedsim.compat.members import AttributeAlias
 from fedsim.core.config.class_cache import clear_class_caches
 from fedsim.core.config.input_files import InputPath, InputPathMarker, resolve_input_paths
@@ -267,6 +267,7 @@ def build_plugin_config(
     methods: Mapping[str, Any] | None = None,
     wrapped_methods: Sequence[str] = (),
     replaceable_keys: Collection[str] = (),
+    later_members: Collection[str] = (),
 ) -> type:
     """Build the dataclass that holds a plugin's scenario section: a subclass of `base` with one field per option.
 
@@ -277,10 +278,11 @@ def build_plugin_config(
     methods : methods that override those of `base`.
     wrapped_methods : methods of `base` whose exceptions are reported with the user's file and line.
     replaceable_keys : fields of `base` that a plugin may redefine as its own options. Other name clashes are errors.
+    later_members : options with the name of a member that `base` gained later. fedsim goes on reading that member.
     """
     base_keys = {f.name for f in fields(base)} if is_dataclass(base) else set()
     options = [option for option in options if not (option.is_from_kwargs and option.name in base_keys)]
-    names = {option.name for option in options}
+    names = {option.name for option in options}.difference(later_members)
     if clashes := sorted(names & (base_keys - {*replaceable_keys} | {key})):
         raise build_invalid_plugin_error(
             extension_point,
@@ -330,6 +332,8 @@ def build_plugin_config(
         for old in names:
             if _is_old_name(base, old):
                 setattr(cls, old, None)
+        for later in later_members:
+            type.__setattr__(cls, later, HiddenField(base, later, MISSING))
     except (TypeError, NameError, AttributeError, ValueError) as error:
         raise build_invalid_plugin_error(
             extension_point,

@@ -63,7 +63,12 @@ def list_hook_methods(cls: type) -> frozenset[str]:
         return frozenset(name for name in names if getattr(cls, name) is not getattr(ClientHooks, name))
     fitting = (name for name in names if accepts(members[name], CLIENT_METHODS[name]))
     alike = (name for name in fitting if count_equal_names(members[name], CLIENT_METHODS[name]))
-    return frozenset(name for name in alike if find_own_callers(cls, name) <= {"create_client_hooks"})
+    hooks = frozenset(name for name in alike if find_own_callers(cls, name) <= {"create_client_hooks"})
+    # Selectors had no hook methods in release 0.4, so a lone `check_setup` is their own unless it asks for ours.
+    if hooks == {"check_setup"} and _is_selector(cls):
+        annotations = getattr(get_function(members["check_setup"]), "__annotations__", {})
+        return hooks if "ClientSetup" in str(annotations) else frozenset()
+    return hooks
 
 
 def explain_unused_methods(cls: type, role: type) -> Iterator[str]:
@@ -100,6 +105,10 @@ def _explain_shadowed_methods(cls: type) -> Iterator[str]:
                 yield f"warning: fedsim never calls {mixin.__name__}.{name}; {remedy}"
 
 
+def _is_selector(cls: type) -> bool:
+    return any(base.__name__ == "Selector" and base.__module__.startswith("fedsim.") for base in cls.__mro__)
+
+
 def _acts_on_clients(cls: type) -> bool:
     return any(getattr(cls, name, None) not in (None, getattr(ClientHooks, name)) for name in HOOK_METHODS)
 
@@ -113,6 +122,8 @@ def _explain_helper(member: HiddenHelper) -> str:
 def _explain_client_method(name: str, role: type) -> str:
     if not can_have_hooks(role):
         return "move it to a ClientHooks class under `client.hooks`, or rename it if it is your own helper"
+    if name == "check_setup" and _is_selector(role):
+        return "the hook takes (setup: ClientSetup), with that annotation. If this is your own helper, rename it"
     hook = f"the hook takes ({', '.join(CLIENT_METHODS[name])}), and its own class does not call it"
     return f"{hook}. If this is your own helper, rename it"
 

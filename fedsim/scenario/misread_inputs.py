@@ -7,11 +7,14 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core import EnvironmentInfo, ScenarioError
+from fedsim.core import EnvironmentInfo, ScenarioError, TargetSpec
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.data import Partitioned
 from fedsim.data.client_naming import get_client_names, predict_client_names
+from fedsim.data.images.image_folder import ImageFolder
+from fedsim.data.npz import Npz
 from fedsim.data.partitions.indices import find_indices
+from fedsim.data.plugin import CustomData
 from fedsim.participation.devices import build_process_and_clock
 from fedsim.scenario.checks.consistency import names_client_file
 from fedsim.scenario.scenario import Scenario
@@ -30,6 +33,27 @@ def misread_split_file(scenario: Scenario) -> bool:
     """Return whether a split file gave the clients other examples."""
     has_split = find_indices(getattr(scenario.data, "partition", None)) is not None
     return has_split and _reads_differently(scenario, _read_split)
+
+
+def classified_masks(scenario: Scenario) -> bool:
+    """Return whether folders of images and masks were taken for two classes."""
+    with loading_saved_scenario(first_format=5):
+        return isinstance(scenario.data, ImageFolder) and scenario.data.has_masks(scenario.folder)
+
+
+def left_maps_in_place(scenario: Scenario) -> bool:
+    """Return whether a run of release 0.4 moved images without targets that a new run moves with them."""
+    # Other datasets had labels or tokens.
+    if not isinstance(scenario.data, Npz | CustomData):
+        return False
+    rotates = any(partition.kind == "rotation" for partition in scenario.data.partition.list_partitions())
+    if not (rotates or scenario.client.augment):
+        return False
+    try:
+        with loading_saved_scenario(first_format=3):
+            return TargetSpec.from_data(scenario.load_data()).pixel_axes is not None
+    except ScenarioError:
+        return False
 
 
 def _reads_differently(scenario: Scenario, read: Callable[[Scenario], list[Any]]) -> bool:

@@ -14,6 +14,12 @@ from fedsim.data.partitions.natural import Natural
 from fedsim.models.lora import find_lora
 from fedsim.scenario.checks.idle_settings import find_zero_rate
 from fedsim.scenario.checks.strategy.privacy import was_epsilon_corrected
+from fedsim.scenario.misread_inputs import (
+    classified_masks,
+    left_maps_in_place,
+    misread_client_files,
+    misread_split_file,
+)
 from fedsim.scenario.scenario import Scenario
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fednova import FedNova
@@ -117,6 +123,10 @@ def _could_stop_on_unchanged_model(scenario: Scenario) -> bool:
 
 
 NUMERICAL_FIXES = (
+    NumericalFix(5, misread_client_files, "The reading of an availability matrix, trace, device file or graph"),
+    NumericalFix(5, misread_split_file, "The reading of a split file"),
+    NumericalFix(5, classified_masks, "Reading folders of images and masks as classes"),
+    NumericalFix(4, left_maps_in_place, "Cropping, flipping or rotating images without their masks"),
     NumericalFix(5, _could_stop_on_unchanged_model, "Early stopping in rounds that leave the model unchanged"),
     NumericalFix(4, _counted_late_clients_as_skipped, "Optimal sampling under a deadline"),
     NumericalFix(4, _averaged_poisoned_buffers, "The mean of the buffers under poisoned batches"),

@@ -62,6 +62,10 @@ class LearningTask:
     """The axis of a segmentation model's outputs that holds the classes: 1 as in PyTorch, or -1 for the last. By
     default the shapes decide, and the last axis wins if both fit.
     """
+    move_targets: bool | None = field(default=None, metadata=ADDED_LATER)
+    """Whether crops, flips and rotations move the targets with their images. By default they move a target of the
+    image's size, or of that size scaled by one factor. Write false for a matrix that is not a map.
+    """
 
     def __post_init__(self) -> None:
         # Stop conditions and reports look metrics up by name.

@@ -64,7 +64,9 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
             f"{', '.join(get_args(OutputKind))}",
         )
 
-    couples_examples = getattr(plugin_ref.target, "couples_examples", False) is True
+    # An option of this name is the user's own: release 0.4 did not know the attribute.
+    own_options = [option.name for option in options if option.name == "couples_examples"]
+    couples_examples = not own_options and getattr(plugin_ref.target, "couples_examples", False) is True
 
     def call_loss(self: Any, output: Tensor, y: Tensor) -> Any:
         result = self.call(output, y)
@@ -94,7 +96,9 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
         "couples_examples": couples_examples,
         "default_metric_names": _DEFAULT_METRICS.get(output_kind, ()),
     }
-    return build_plugin_config(extension_point, plugin_ref, "kind", CustomLoss, options=options, methods=methods)
+    return build_plugin_config(
+        extension_point, plugin_ref, "kind", CustomLoss, options=options, methods=methods, later_members=own_options
+    )
 
 
 class CustomLoss(TokenMaskingLoss):

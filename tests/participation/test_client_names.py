@@ -141,7 +141,7 @@ def test_fedscale_devices_are_found_by_their_keys(tmp_path):
 def test_a_trace_with_names_can_be_fitted(tmp_path):
     windows = [[name, start, start + 3] for name in ("Oslo", "Cork") for start in range(len(name), 60, 7)]
     write(tmp_path / "trace.csv", ["client", "start_s", "end_s"], windows)
-    arguments = ["fit", str(tmp_path / "trace.csv"), "--kind", "markov", "--out", str(tmp_path / "fit")]
+    arguments = ["fit", str(tmp_path / "trace.csv"), "--kind", "markov", "--out", str(tmp_path / "fit.png")]
     assert main(["participation", *arguments]) == 0
 
 

@@ -123,3 +123,9 @@ def test_class_scores_may_have_flat_pixels(loss, tmp_path):
         train(tmp_path, IMAGES, LABELS, model={"name": flattened, "axis": axis}, task__loss=loss) for axis in (2, 3)
     )
     assert flat.final == square.final
+
+
+@pytest.mark.parametrize("loss", [None, "dice", "cross_entropy", pixel_loss])
+@pytest.mark.parametrize(("y", "value"), [(255 * BINARY[:, 0], "256"), (with_border(LABELS), "ignore_index: 255")])
+def test_doubtful_masks_cause_a_warning_under_any_loss(loss, y, value):
+    assert value in find_warnings(IMAGES, y, task__loss=loss)["task.loss"]

@@ -120,3 +120,37 @@ def test_a_scalar_loss_is_told_how_to_declare_itself():
     with pytest.raises(PluginError, match="couples_examples"):
         build(ROWS, TARGETS, task__loss=scalar)
     assert build(ROWS, TARGETS, task__loss=coupled).task_choice.describe().startswith("task: custom")
+
+
+def write_table(folder, event=int, label=("event", "time"), **keys):
+    rows = [[*map(repr, x.tolist()), event(y[0]), y[1]] for x, y in zip(ROWS, TARGETS, strict=True)]
+    (folder / "t.csv").write_text("a,b,c,d,e,event,time\n" + "".join(",".join(map(str, row)) + "\n" for row in rows))
+    return {"dataset": "table", "path": str(folder / "t.csv"), "label": list(label), "clients": 2, **keys}
+
+
+@pytest.mark.parametrize(
+    "keys", [{}, {"event": bool}, {"event": {0: "alive", 1: "dead"}.get, "rename_labels": {"alive": 0, "dead": 1}}]
+)
+def test_a_table_trains_as_the_same_arrays(tmp_path, keys):
+    np.savez(tmp_path / "d.npz", x=ROWS, y=TARGETS)
+    arrays = {"dataset": "npz", "path": str(tmp_path / "d.npz"), "clients": 2}
+    table, expected = (
+        train(tmp_path, ROWS, TARGETS, data=data, task__loss="cox", client__lr=0.1).summary
+        for data in (write_table(tmp_path, **keys), arrays)
+    )
+    assert table["params_sha256"] == expected["params_sha256"]
+    assert table["final"]["test_c_index"] == expected["final"]["test_c_index"] > 0.9
+
+
+@pytest.mark.parametrize(
+    ("keys", "pattern"),
+    [
+        ({"event": {0: "alive", 1: "dead"}.get}, r"data\.label.*rename_labels"),
+        ({"event": {0: "", 1: 1}.get}, r"data\.label.*data\.missing"),
+        ({"label": ("event", "days")}, r"data\.label.*days"),
+        ({"label": ("time", "event")}, r"task\.loss.*swap"),
+    ],
+)
+def test_a_bad_survival_table_names_the_cause(tmp_path, keys, pattern):
+    with pytest.raises(ScenarioError, match=pattern):
+        build(ROWS, TARGETS, data=write_table(tmp_path, **keys), task__loss="cox")

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from math import exp, log, sqrt
 from random import Random
@@ -35,6 +36,7 @@ class ImageReader:
     names : each file's path relative to `folder`, as bytes in one array so that worker processes can share it.
     size, crop, flip : the output size in pixels, the kind of crop, and whether training images are randomly flipped.
     pixel_format : how deep and transparent pixels become 8-bit RGB.
+    evaluates_whole : whether a random crop leaves images whole in evaluation, instead of cropping their center.
     """
 
     folder: str
@@ -43,6 +45,8 @@ class ImageReader:
     crop: Literal["random", "center", "none"]
     flip: bool
     pixel_format: PixelFormat = field(default_factory=PixelFormat)
+    evaluates_whole: bool = False
+    resampling: ClassVar[Image.Resampling] = Image.Resampling.BILINEAR
     uses_global_generators: ClassVar[bool] = False
 
     @property
@@ -60,8 +64,9 @@ class ImageReader:
         if self.crop == "random" and training:
             image, box = image.crop(draw_random_crop(*image.size, generator)), None
         else:
-            box = None if self.crop == "none" else compute_center_crop(*image.size)
-        pixels = np.asarray(image.resize((self.size, self.size), Image.Resampling.BILINEAR, box))
+            is_whole = self.crop == "none" or (self.crop == "random" and self.evaluates_whole)
+            box = None if is_whole else compute_center_crop(*image.size)
+        pixels = np.atleast_3d(np.asarray(image.resize((self.size, self.size), self.resampling, box)))
         if training and self.flip and generator.random() < 0.5:
             pixels = pixels[:, ::-1]
         return pixels.transpose(2, 0, 1)
@@ -73,19 +78,28 @@ class ImageReader:
     def _get_path(self, row: int) -> str:
         return os.path.join(self.folder, os.fsdecode(bytes(self.names[row])))
 
+    def convert(self, image: Image.Image) -> Image.Image:
+        """Return the image in the mode in which it is resized."""
+        return self.pixel_format.convert_to_rgb(image)
+
     def _decode(self, row: int) -> Image.Image:
-        """Open an image file, rotate it as its EXIF orientation says, and convert it to RGB."""
+        with self.open(row) as image:
+            ImageOps.exif_transpose(image, in_place=True)
+            image.load()
+            return self.convert(image)
+
+    @contextmanager
+    def open(self, row: int) -> Iterator[Image.Image]:
+        """Open an image file without decoding it. Any fault of the file becomes an ExampleError."""
         too_large = (
             f"{self.describe_example_location(row)} has more than {MAX_PIXELS:,} pixels; scale it down or remove it"
         )
         try:
             with open(self._get_path(row), "rb") as file:
-                image: Image.Image = Image.open(file)
+                image = Image.open(file)
                 if image.width * image.height > MAX_PIXELS:
                     raise ExampleError(too_large)
-                ImageOps.exif_transpose(image, in_place=True)
-                image.load()
-            return self.pixel_format.convert_to_rgb(image)
+                yield image
         except (Image.DecompressionBombError, Image.DecompressionBombWarning) as error:
             raise ExampleError(too_large) from error
         except (OSError, ValueError, SyntaxError, EOFError) as error:

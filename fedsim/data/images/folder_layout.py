@@ -69,14 +69,14 @@ def find_images(key: str, directory: Path, skipped: list[str] | None = None) -> 
     first = ""
     try:
         has_wrappers = _has_wrapper_folders(directory)
-        for name in _iterate_image_names(directory, skipped):
+        for name in iterate_image_names(directory, skipped):
             first = first or name
             folders = name.split("/")[: -2 if has_wrappers else -1]
             if name.count("/") != first.count("/"):
                 raise ScenarioError(
                     f"data.{key}: {directory / name} does not fit the layout of {first}; move or remove it"
                 )
-            if len(folders) == 3 and (split := _name_split(folders[1])):
+            if len(folders) == 3 and (split := name_split(folders[1])):
                 folders[1] = split
             elif len(folders) + 1 not in _LAYOUTS:
                 wanted = f"{' or '.join(_LAYOUTS.values())}, or client/{{images,train,val,test}}/class/file"
@@ -91,7 +91,8 @@ def find_images(key: str, directory: Path, skipped: list[str] | None = None) -> 
 
 
 @cache
-def _name_split(folder: str) -> str | None:
+def name_split(folder: str) -> str | None:
+    """Return `train`, `val` or `test` if a folder's name means that."""
     name = folder.lower()
     if name in _WRAPPERS or _TRAIN.search(name):
         return "train"
@@ -113,7 +114,8 @@ def separate_splits(main: ImageListing, given_test: ImageListing | None = None) 
     return [train] if test is None else [train, test]
 
 
-def _iterate_image_names(directory: Path, skipped: list[str] | None = None) -> Iterator[str]:
+def iterate_image_names(directory: Path, skipped: list[str] | None = None) -> Iterator[str]:
+    """Yield the relative paths of the images below a folder. Other files are added to `skipped`."""
     for name in iterate_files_in_folder(str(directory)):
         if name.lower().endswith(EXTENSIONS):
             yield name
@@ -123,7 +125,7 @@ def _iterate_image_names(directory: Path, skipped: list[str] | None = None) -> I
 
 def _has_wrapper_folders(directory: Path) -> bool:
     """Return whether all images lie in folders called `images` below their class, as in Tiny ImageNet."""
-    paths = (name.lower().split("/") for name in _iterate_image_names(directory))
+    paths = (name.lower().split("/") for name in iterate_image_names(directory))
     return not began_before_format(3) and all(len(parts) > 2 and parts[-2] in _WRAPPERS for parts in paths)
 
 

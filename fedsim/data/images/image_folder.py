@@ -1,4 +1,4 @@
-"""The dataset `image_folder`: image files in one folder per class, read from disk batch by batch."""
+"""The dataset `image_folder`: image files in one folder per class or beside their masks, read batch by batch."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
@@ -18,6 +19,7 @@ from fedsim.core.config.saved_scenarios import began_before_format, is_loading_s
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
 from fedsim.data.images.folder_layout import (
+    ImageListing,
     find_images,
     find_split_folders,
     list_images,
@@ -25,8 +27,15 @@ from fedsim.data.images.folder_layout import (
     separate_splits,
     sort_naturally,
 )
-from fedsim.data.lazy import Array, LazyData, attach_lazy_example_reader, create_row_number_placeholders
-from fedsim.data.partitioned import hold_out_client_test_sets
+from fedsim.data.images.mask_layout import has_mask_folders, list_pairs
+from fedsim.data.lazy import (
+    Array,
+    LazyData,
+    attach_lazy_example_reader,
+    attach_lazy_masks,
+    create_row_number_placeholders,
+)
+from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.domains import find_domains
 from fedsim.data.partitions.iid import Iid
@@ -47,6 +56,7 @@ class ImageFolder(DatasetConfig):
     folder names, with 2 before 10. The defaults are the usual preprocessing of ImageNet.
     A client's or domain's classes may lie in a folder `images` or `train`. A folder `test` beside it, or else `val`,
     holds the test set.
+    For segmentation, the layout is `images/file` and `masks/file` with equal names, or the same in a folder per client.
     Every worker process must be able to read the folder at the same path.
     """
 
@@ -68,7 +78,7 @@ class ImageFolder(DatasetConfig):
     """The share of each class (or of each client's folder) that is held out if there is no `test_path`."""
     crop: Literal["random", "center", "none"] = "random"
     """`center` keeps the central square with 7/8 of the shorter side. `random` takes a random resized crop in training
-    and the center crop in evaluation. `none` resizes the whole image."""
+    and the center crop (with masks, the whole image) in evaluation. `none` resizes the whole image."""
     flip: bool = True
     """Whether training images are flipped horizontally with probability 1/2."""
     normalise: Normalization = IMAGENET_STATISTICS
@@ -85,36 +95,81 @@ class ImageFolder(DatasetConfig):
     """The color behind transparent pixels. The default is white, or black if the drawings are white."""
     rename_labels: Mapping[str, str] | None = field(default=None, metadata=ADDED_LATER)
     """Class names for folders, e.g. {Cat: cat}. Folders with the same class name become one class."""
+    masks: bool | None = field(default=None, metadata=ADDED_LATER)
+    """Whether the targets are segmentation masks. By default they are if a folder such as `masks` or `labels` lies
+    beside `images`."""
     channels: ClassVar[int] = 3
 
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for a missing folder, or options that do not fit its layout."""
         if not self.lazy:
             yield "lazy", "an image folder is always read lazily; remove this key"
-        for key, directory in self._resolve_folders(folder).items():
+        folders = self._resolve_folders(folder)
+        if self.has_masks(folder):
+            yield from ((key, f"{path} is not a folder") for key, path in folders.items() if not path.is_dir())
+            if getattr(self.partition, "needs_class_labels", False):
+                yield "partition", f"{self.partition.kind} needs class labels, but the targets are masks; use iid"
+            if self.rename_labels is not None:
+                yield "rename_labels", "applies to class folders, but the targets are masks; remove this key"
+            return
+        for key, directory in folders.items():
             try:
                 _, first = next(find_images(key, directory))
             except ScenarioError as error:
                 yield key, str(error).removeprefix(f"data.{key}: ")
             else:
-                yield from self._find_layout_problems(directory, first) if key == "path" else ()
+                yield from self._find_layout_problems(directory, has_owners=len(first) > 1) if key == "path" else ()
+
+    def has_masks(self, folder: str) -> bool:
+        """Return whether the targets are masks. Before release 0.6, a folder of masks was a class."""
+        if self.masks is not None or began_before_format(5):
+            return bool(self.masks)
+        return has_mask_folders(self._resolve_folders(folder)["path"])
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the training and test folders, so that their content becomes part of the scenario hash."""
         return {key: {f"images{FOLDER_SUFFIX}": directory} for key, directory in self._resolve_folders(folder).items()}
 
     def load(self, seed: int, folder: str = ".") -> LazyData:
-        """List the image files and partition them among the clients. Only a few images are decoded here."""
-        from fedsim.data.images.decoding import ImageReader  # Validating a scenario does not need Pillow.
+        """List the files and partition them among the clients. Each mask and a few images are decoded, but not kept."""
+        # Validating a scenario does not need Pillow.
+        from fedsim.data.images.decoding import ImageReader
+        from fedsim.data.images.mask_decoding import MaskReader, scan_masks
         from fedsim.data.images.pixel_format import PixelFormat, detect_pixel_format
 
         for key, message in self.find_problems_in(folder):
             raise ScenarioError(f"data.{key}: {message}")
-        folders = self._resolve_folders(folder)
+        folders, has_masks = self._resolve_folders(folder), self.has_masks(folder)
         root = os.path.commonpath(list(folders.values()))
-        listings = separate_splits(*(list_images(key, directory, root) for key, directory in folders.items()))
-        train, *tests = listings
+        mask_of: dict[bytes, bytes] = {}
+        list_files = partial(list_pairs, mask_of=mask_of) if has_masks else list_images
+        listings = separate_splits(*(list_files(key, directory, root) for key, directory in folders.items()))
+        train = listings[0]
+        for key, message in self._find_owner_problems(folders["path"], train.owners) if has_masks else ():
+            raise ScenarioError(f"data.{key}: {message}")
         self._warn_about_split_folders(train.owners or train.labels)
+        # Until the masks are attached, all images have one class.
+        classes, class_of = ([""], {"": ""}) if has_masks else self._name_classes(listings, folders)
+        numbered = self._partition_rows(listings, classes, class_of, str(folders["path"]), seed)
+        names = [name for listing in listings for name in listing.names]
+        # The reader carries the format, because worker processes do not know which release began the run.
+        pixels = (
+            PixelFormat()
+            if began_before_format(3)
+            else detect_pixel_format(root, names, self.bit_depth, self.background)
+        )
+        reader = ImageReader(root, np.array(names), self.size, self.crop, self.flip, pixels, has_masks)
+        data = attach_lazy_example_reader(numbered, reader, seed, divisor=255.0, normalise=self.normalise)
+        if not has_masks:
+            return data
+        masks = MaskReader(**vars(reader) | {"names": np.array([mask_of[name] for name in names])})
+        return attach_lazy_masks(data, *scan_masks(reader, masks, is_confirmed=bool(self.masks)))
+
+    def _name_classes(
+        self, listings: Sequence[ImageListing], folders: Mapping[str, Path]
+    ) -> tuple[list[str], dict[str, str]]:
+        """Return the classes in order, and the class of each folder name."""
+        train, *tests = listings
         class_of = name_classes(listings, self.rename_labels or {})
         classes = sorted({class_of[label] for label in train.labels})
         if all(map(str.isdecimal, classes)):  # Other names keep torchvision's order, which trained heads expect.
@@ -122,50 +177,40 @@ class ImageFolder(DatasetConfig):
         if len(classes) < 2:
             problem = f"{folders['path']} has only the class {classes[0]}"
             raise ScenarioError(f"data.path: {problem}; {train.describe_layout()}; add a second class")
-        names = [name for listing in listings for name in listing.names]
-        count = len(train.names)
-        arrays = {
-            "x": create_row_number_placeholders(0, count),
-            "y": _number(map(class_of.__getitem__, train.labels), classes),
-        }
-        partition = self.partition
-        clients = sort_naturally(train.owners)
-        by_domain = find_domains(partition)
-        if by_domain is not None:
-            arrays[by_domain.column] = np.array(train.owners)
-        elif clients:
-            arrays["client"], partition = _number(train.owners, clients), Natural()
         for test in tests:
-            labels = [class_of[label] for label in test.labels]
-            if unknown := set(labels) - set(classes):
+            if unknown := {class_of[label] for label in test.labels} - set(classes):
                 problem = f"the class {min(unknown)} has no training images in {self.path}"
                 raise ScenarioError(f"data.{[*folders][-1]}: {problem}; {test.describe_layout()}")
-            arrays |= {"x_test": create_row_number_placeholders(count, len(names)), "y_test": _number(labels, classes)}
-            if test.owners and by_domain is not None:
-                arrays[f"{by_domain.column}_test"] = np.array(test.owners)
-            elif test.owners:
-                arrays["client_test"] = _number(test.owners, clients)
+        return classes, class_of
+
+    def _partition_rows(
+        self, listings: Sequence[ImageListing], classes: list[str], class_of: Mapping[str, str], source: str, seed: int
+    ) -> Partitioned:
+        """Divide the files' row numbers among the clients and the test sets."""
+        by_domain = find_domains(self.partition)
+        clients = sort_naturally(listings[0].owners) if by_domain is None else []
+        arrays, start = {}, 0
+        for suffix, listing in zip(("", "_test"), listings, strict=False):
+            arrays[f"x{suffix}"] = create_row_number_placeholders(start, start + len(listing.names))
+            arrays[f"y{suffix}"] = _number(map(class_of.__getitem__, listing.labels), classes)
+            start += len(listing.names)
+            if listing.owners and by_domain is not None:
+                arrays[by_domain.column + suffix] = np.array(listing.owners)
+            elif listing.owners:
+                arrays[f"client{suffix}"] = _number(listing.owners, clients)
         numbered = partition_arrays(
             arrays,
-            str(folders["path"]),
+            source,
             clients=self.clients,
-            partition=partition,
+            partition=Natural() if clients else self.partition,
             test_fraction=self.test_fraction,
             divisor=1.0,
             seed=seed,
             class_names=np.array(classes),
         )
-        if clients and by_domain is None:
+        if clients:
             numbered = replace(numbered, names_of_clients=tuple(clients))
-        # The reader carries the format, because worker processes do not know which release began the run.
-        pixels = (
-            PixelFormat()
-            if began_before_format(3)
-            else detect_pixel_format(root, names, self.bit_depth, self.background)
-        )
-        reader = ImageReader(root, np.array(names), self.size, self.crop, self.flip, pixels)
-        held_out = hold_out_client_test_sets(numbered, self.test_per_client, seed)
-        return attach_lazy_example_reader(held_out, reader, seed, divisor=255.0, normalise=self.normalise)
+        return hold_out_client_test_sets(numbered, self.test_per_client, seed)
 
     def _warn_about_split_folders(self, names: Iterable[str]) -> None:
         if split := find_split_folders(set(names)):
@@ -178,8 +223,14 @@ class ImageFolder(DatasetConfig):
             key: Path(os.path.abspath(resolve_path(path, folder))) for key, path in paths.items() if path is not None
         }
 
-    def _find_layout_problems(self, directory: Path, first_folders: list[str]) -> Iterator[tuple[str, str]]:
-        if len(first_folders) == 1:
+    def _find_owner_problems(self, directory: Path, owners: Sequence[str]) -> Iterator[tuple[str, str]]:
+        if (split := find_split_folders(set(owners))) and split[2] and not (directory / split[0]).is_dir():
+            advice = f"arrange them as {split[0]}/images and {split[0]}/masks, and name `path` and `test_path`"
+            yield "path", f"the folders {split[0]} and {split[1]} in {directory} are not clients; {advice}"
+        yield from self._find_layout_problems(directory, has_owners=bool(owners))
+
+    def _find_layout_problems(self, directory: Path, *, has_owners: bool) -> Iterator[tuple[str, str]]:
+        if not has_owners:
             if isinstance(self.partition, Natural):
                 yield (
                     "partition",

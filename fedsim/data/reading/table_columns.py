@@ -97,6 +97,7 @@ class ParsedTable:
     warnings : pairs of a key under `data` and a warning message.
     test_clients : the value of `client` for each row of a test file that has this column; -1 for an unknown client.
     kept : which rows of each file remain, if some were dropped.
+    more_labels : the further columns of a target that has several, such as the time of an event.
     """
 
     features: tuple[FeatureColumn, ...]
@@ -107,6 +108,7 @@ class ParsedTable:
     warnings: tuple[tuple[str, str], ...]
     test_clients: Vector | None = None
     kept: tuple[Mask, ...] = ()
+    more_labels: tuple[LabelColumn, ...] = ()
 
 
 def join_names_for_message(names: Iterable[object]) -> str:
@@ -147,7 +149,7 @@ class TableParser:
     """
 
     files: Sequence[TableFile]
-    label: str | None
+    labels: tuple[str, ...]
     client: str | None
     features: tuple[str, ...] | Literal["all"] | None
     missing: MissingValuePolicy
@@ -158,29 +160,38 @@ class TableParser:
     def parse(self) -> ParsedTable:
         """Parse all columns of the table. Raise ColumnError or ReadError for the first problem."""
         main = self.files[0]
-        label_index = None if self.label is None else find_column(main, self.label, "label")
+        label_indices = [find_column(main, name, "label") for name in self.labels]
         client_index = None if self.client is None else find_column(main, self.client, "client")
         for key, file in zip(("path", "test_path"), self.files, strict=False):
             if not file.num_rows:
                 raise ColumnError(key, f"{file.path} has a header but no rows")
             self._warnings += [(option or key, text) for option, text in file.warnings]
         unlabeled = LabelColumn("", np.zeros(sum(file.num_rows for file in self.files)))
-        label = unlabeled if label_index is None else self._parse_label(self._read_train_and_test_column(label_index))
+        labels = self._parse_labels(label_indices) or [unlabeled]
         client = None if client_index is None else self._parse_client_ids(main.column(client_index))
         features, dropped = (self._read_text_columns if self.texts else self._select_features)(
-            {label_index, client_index}
+            {*label_indices, client_index}
         )
-        keep = self._select_complete_rows(features, label, client)
+        keep = self._select_complete_rows(features, labels, client)
         test_clients = None if client is None else self._find_clients_of_test_rows(client, keep[main.num_rows :])
         if not keep.all():
             features = [replace(feature, values=feature.values[keep]) for feature in features]
-            label = replace(label, values=label.values[keep])
+            labels = [replace(label, values=label.values[keep]) for label in labels]
             client = None if client is None else replace(client, values=client.values[keep[: main.num_rows]])
+        label, *more = labels
         self._check_one_hot_label(label, features)
         num_main_rows = int(keep[: main.num_rows].sum())
         kept = () if keep.all() else tuple(np.split(keep, [main.num_rows])[: len(self.files)])
         return ParsedTable(
-            tuple(features), label, client, num_main_rows, dropped, tuple(self._warnings), test_clients, kept
+            tuple(features),
+            label,
+            client,
+            num_main_rows,
+            dropped,
+            tuple(self._warnings),
+            test_clients,
+            kept,
+            tuple(more),
         )
 
     def _find_clients_of_test_rows(self, client: LabelColumn, keep: Mask) -> Vector | None:
@@ -260,7 +271,9 @@ class TableParser:
                 )
         advice = "to one-hot encode text columns, set `features: all` or list them in `features`"
         if not features:
-            raise ColumnError("features", f"{main.path} has no column of numbers besides {self.label}; {advice}")
+            raise ColumnError(
+                "features", f"{main.path} has no column of numbers besides {', '.join(self.labels)}; {advice}"
+            )
         if dropped:
             names = ", ".join(f"{name} ({reason})" for name, reason in dropped.items())
             has_text = any(reason.startswith("text") for reason in dropped.values())
@@ -318,6 +331,25 @@ class TableParser:
 
     def _warn_about_row_id_feature(self, name: str) -> None:
         self._warnings.append(("features", f"the feature {name!r} looks like a row id; list `features` without it"))
+
+    def _parse_labels(self, indices: Sequence[int]) -> list[LabelColumn]:
+        columns = [self._read_train_and_test_column(index) for index in indices]
+        if len(columns) < 2:
+            return list(map(self._parse_label, columns))
+        if len(set(indices)) < len(indices):
+            raise ColumnError("label", "lists a column twice; remove the duplicate")
+        labels = []
+        for position, column in enumerate(columns):
+            # `rename_labels` applies to the first column: a time of 2 is not the event 2.
+            is_renamed = position == 0 and bool(self.rename_labels)
+            label = self._parse_label(column) if is_renamed else LabelColumn(column.name, column.values)
+            if label.texts is not None or (column.is_text.any() and not is_renamed):
+                row = int(column.is_text.argmax())
+                cell = f"{_quote_cell_for_message(column, row)} in {self._describe_row_location(row)}"
+                advice = "correct the cell" if position else "give each text a number in `rename_labels`"
+                raise ColumnError("label", f"the column {column.name!r} needs numbers, but holds {cell}; {advice}")
+            labels.append(label)
+        return labels
 
     def _parse_label(self, column: TableColumn) -> LabelColumn:
         decimals = rf"[{'.' if column.decimal_mark == 'point' else ','}]|\d[eE]"
@@ -401,21 +433,21 @@ class TableParser:
             self._warnings.append((key, f"{message}: {join_names_for_message(alike)}; {advice}"))
 
     def _select_complete_rows(
-        self, features: Sequence[FeatureColumn], label: LabelColumn, client: LabelColumn | None
+        self, features: Sequence[FeatureColumn], labels: Sequence[LabelColumn], client: LabelColumn | None
     ) -> Mask:
         """Return a mask of the table rows to keep, after applying the scenario's policy for missing values.
 
         The option `data.missing` sets the policy. Missing features can be imputed, but labels and client ids cannot.
         """
         columns: list[tuple[str, FeatureColumn | LabelColumn]] = [
-            ("label", label),
+            *(("label", label) for label in labels),
             *([("client", client)] if client else []),
         ]
         if self.texts:
             columns += zip(self.texts, features, strict=True)
         elif self.missing != "impute":
             columns += [("missing", feature) for feature in features]
-        keep = np.ones(len(label.values), bool)
+        keep = np.ones(len(labels[0].values), bool)
         for key, column in columns:
             rows = np.flatnonzero(np.isnan(column.values))
             if len(rows) and self.missing == "error":

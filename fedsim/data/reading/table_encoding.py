@@ -32,7 +32,7 @@ class ColumnEncoding:
 class EncodedTable(Partitioned):
     """Client data from a table, with everything that is needed to apply the trained model to new rows."""
 
-    label: str = ""
+    label: str | tuple[str, ...] = ""
     encodings: tuple[ColumnEncoding, ...] = ()
     client_ids: tuple[str, ...] | None = None
 

@@ -23,21 +23,40 @@ def explain_doubtful_targets(data: Partitioned, *, check_gaps: bool = True) -> s
         return _doubt_labels(np.asarray(data.values), check_gaps=check_gaps) if has_numbers else None
     if targets.kind == "binary labels" or (targets.kind == "tokens" and targets.has_integer_inputs):
         return None
-    values = np.unique(np.concatenate([np.unique(part) for part in list_target_arrays(data)]))
-    if targets.has_masked_targets:
-        values = values[values >= 0]
+    values = _list_values(data)
     if targets.shape == (2,) and len(values) > 3 and values[0] >= 0 and np.isin(data.y[:, 0], (0, 1)).all():
         return f"the targets look like (event, time), with times up to {values[-1]:g}; if so, set `task.loss: cox`"
     if targets.is_regression:
         return None if targets.has_masked_targets else _doubt_numbers(values, are_masks=bool(targets.pixel_axes))
-    if targets.pixel_axes and values.tolist() == [0, 255]:
+    if doubt := _doubt_class_numbers(values, targets):
+        return doubt
+    if targets.kind == "tokens" and targets.num_classes > 2:
+        advice = "for regression, set `task.loss: mse`; if a value means unknown, set task.ignore_index"
+        return f"the whole numbers up to {values[-1]} are read as a sequence of classes; {advice}"
+    return None
+
+
+def explain_doubtful_classes(data: Partitioned) -> str | None:
+    """Return why the classes may be wrong under any loss that takes the targets for classes, or None."""
+    targets = TargetSpec.from_data(data)
+    if targets.kind == "labels":
+        return explain_doubtful_targets(data, check_gaps=False)
+    if targets.is_regression or targets.has_integer_inputs:
+        return None
+    return _doubt_class_numbers(_list_values(data), targets)
+
+
+def _list_values(data: Partitioned) -> Array:
+    values = np.unique(np.concatenate([np.unique(part) for part in list_target_arrays(data)]))
+    return values[values >= 0] if data.has_masked_targets else values
+
+
+def _doubt_class_numbers(values: Array, targets: TargetSpec) -> str | None:
+    if values.tolist() == [0, 255]:
         return "the masks hold only 0 and 255, which makes 256 classes; for binary masks, divide them by 255"
     if len(values) > 1 and values[-1] > 2 * values[-2] + 2:
         advice = f"if it means unknown, set `task.ignore_index: {values[-1]}`"
         return f"the labels jump from {values[-2]} to {values[-1]}; {advice}, and otherwise number them without gaps"
-    if targets.kind == "tokens" and targets.num_classes > 2:
-        advice = "for regression, set `task.loss: mse`; if a value means unknown, set task.ignore_index"
-        return f"the whole numbers up to {values[-1]} are read as a sequence of classes; {advice}"
     return None
 
 

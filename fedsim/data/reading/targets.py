@@ -18,6 +18,7 @@ from fedsim.core import Examples, ScenarioError
 from fedsim.core.config.saved_scenarios import is_loading_run_from_old_release
 from fedsim.core.data import TargetArray
 from fedsim.core.model_input_fields import IGNORE_INDEX
+from fedsim.data.lazy_masks import LazyMasks
 from fedsim.data.partitioned import Partitioned
 
 Array = npt.NDArray[Any]
@@ -172,17 +173,22 @@ def mask_ignored_targets(data: Partitioned, ignored: int) -> Partitioned:
 
 
 def map_targets(data: Partitioned, change: Callable[[Array], Array]) -> Partitioned:
-    """Return the data with changed training and test targets."""
-    test = None if data.test is None else Examples(data.test.x, change(data.test.y))
-    changed = replace(data, y=change(data.y), test=test)
+    """Return the data with changed training and test targets. For masks on disk, the change must be elementwise."""
+
+    def apply(y: Any) -> Any:
+        return y.map(change) if isinstance(y, LazyMasks) else change(y)
+
+    test = None if data.test is None else Examples(data.test.x, apply(data.test.y))
+    changed = replace(data, y=apply(data.y), test=test)
     for array in list_target_arrays(changed):
         array.setflags(write=False)
     return changed
 
 
 def list_target_arrays(data: Partitioned) -> list[Array]:
-    """Return the training targets, and the test targets if there are any."""
-    return [data.y] if data.test is None else [data.y, data.test.y]
+    """Return the training targets, and the test targets if there are any. Masks on disk give each value once."""
+    parts: list[Any] = [data.y] if data.test is None else [data.y, data.test.y]
+    return [part.values if isinstance(part, LazyMasks) else part for part in parts]
 
 
 def find_target_warnings(data: Partitioned) -> Iterator[str]:

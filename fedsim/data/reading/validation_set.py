@@ -64,7 +64,10 @@ def replace_test_set_with_validation_set(data: ClientData, fraction: float, seed
         if isinstance(array, np.ndarray):  # Lazy features have not been read.
             array.setflags(write=False)
     domains = None if split.domains is None else replace(split.domains, test=split.domains.rows[rows])
-    return replace(split, test=test, test_index=None, domains=domains)
+    shift = split.shift
+    if shift is not None and shift.turns is not None:
+        shift = replace(shift, test_turns=shift.turns[rows])
+    return replace(split, test=test, test_index=None, domains=domains, shift=shift)
 
 
 def load_into_memory(data: ClientData, key: str) -> Partitioned:

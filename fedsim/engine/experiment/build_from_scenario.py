@@ -37,6 +37,7 @@ from fedsim.engine.experiment.components import Experiment, build_environment_in
 from fedsim.engine.experiment.privacy_plan import apply_budget, check_model_is_private
 from fedsim.engine.experiment.reported_metrics import explain_missing_metric
 from fedsim.engine.experiment.robustness import check_robust_rule, choose_attackers
+from fedsim.engine.experiment.target_maps import apply_move_targets
 from fedsim.engine.experiment.task_choice import convert_targets_for_task
 from fedsim.models import Model
 from fedsim.models.config import CustomModel
@@ -125,6 +126,7 @@ def build_experiment(
 
 def convert_data_for_model(scenario: Scenario, data: ClientData) -> ClientData:
     """Convert the data for the model and the task: labels to floats for regression, integer features to floats."""
+    data = apply_move_targets(scenario, data)
     if not isinstance(data, Partitioned):
         return data
     loss = None if scenario.task is None else scenario.task.loss

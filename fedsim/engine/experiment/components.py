@@ -57,6 +57,7 @@ from fedsim.core.flower_project import read_flower_project
 from fedsim.core.needs import collect_needs, has_server
 from fedsim.core.training_method import BuiltInTraining
 from fedsim.data import Partitioned, QuadraticData
+from fedsim.data.client_naming import get_client_names
 from fedsim.engine.experiment import uplink_compression as compression
 from fedsim.engine.experiment.async_arrival_schedule import build_arrival_schedule
 from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_client_evaluation
@@ -381,7 +382,7 @@ class Experiment:
     @property
     def environment_info(self) -> EnvironmentInfo:
         """The run's settings that client sampling depends on, such as the seed and the number of clients."""
-        return build_environment_info(self.scenario, self.data, self.inputs)
+        return build_environment_info(self.scenario, self.data, self.inputs, self.first_format)
 
     def create_bias_variance_probe(self) -> BiasVarianceProbe | None:
         """Create the probe that measures the bias and variance of the server's update. Return None without `probe:`."""
@@ -725,8 +726,13 @@ class Experiment:
         node_costs = estimate_node_training_costs
 
 
-def build_environment_info(scenario: Scenario, data: ClientData, inputs: Sequence[HashedInputFile]) -> EnvironmentInfo:
+def build_environment_info(
+    scenario: Scenario, data: ClientData, inputs: Sequence[HashedInputFile], first_format: int | None = None
+) -> EnvironmentInfo:
     """Collect the run's settings that client sampling depends on, such as the seed and the number of clients."""
     # The result is used as a cache key, so it must differ if the input files differ.
     content = "".join(file.sha256 for file in inputs)
-    return EnvironmentInfo(scenario.seed, data.num_clients, data.label_counts, scenario.folder, content)
+    names = get_client_names(data, first_format)
+    return EnvironmentInfo(
+        scenario.seed, data.num_clients, data.label_counts, scenario.folder, content, client_names=names
+    )

@@ -19,7 +19,7 @@ from fedsim.core import ClientData, ScenarioError, TargetSpec
 from fedsim.core.config.saved_scenarios import began_before_format, is_loading_saved_scenario
 from fedsim.core.model_input_fields import find_input_fields
 from fedsim.data import Partitioned
-from fedsim.data.reading.target_doubts import explain_doubtful_targets
+from fedsim.data.reading.target_doubts import explain_doubtful_classes, explain_doubtful_targets
 from fedsim.data.reading.targets import (
     convert_labels_to_regression_targets,
     map_targets,
@@ -29,6 +29,7 @@ from fedsim.data.reading.targets import (
     require_survival_targets,
 )
 from fedsim.data.table import Table
+from fedsim.engine.experiment.target_maps import keep_targets_in_place
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.linear_regression import LinearRegression
 from fedsim.models.modules import random_generators
@@ -48,6 +49,9 @@ from fedsim.task.output_check import TaskMismatchError, describe_shapes
 from fedsim.task.scoring import Scorer
 from fedsim.task.shapes import find_class_axes, fits_elementwise
 
+_MAX_TRIAL_VALUES = 1 << 24
+"""A model is not tried with one output per element if that could give an example more values than this."""
+
 
 def convert_targets_for_task(scenario: Scenario, data: Partitioned) -> Partitioned:
     """Return the data with the targets as the task reads them. Raise ScenarioError if their values do not fit."""
@@ -65,6 +69,8 @@ def convert_targets_for_task(scenario: Scenario, data: Partitioned) -> Partition
         require_survival_targets(data, "task.loss")
     elif any(metric.supported_output_kinds == ("risk",) for metric in task.metrics or ()):
         require_survival_targets(data, "task.metrics")
+    if task.move_targets is None and _crops(scenario) and _is_uncroppable_matrix(scenario, data):
+        data = keep_targets_in_place(data)
     # Padding is no evidence of background, but user code may not expect ignored pixels.
     can_ignore = not loss.is_custom and loss.model_output_kind != "numbers" and scenario.client.uses_built_in_training
     if can_ignore and _crops(scenario) and TargetSpec.from_data(data).pixel_axes:
@@ -74,6 +80,21 @@ def convert_targets_for_task(scenario: Scenario, data: Partitioned) -> Partition
 
 def _crops(scenario: Scenario) -> bool:
     return any(name.startswith("crop") for name in scenario.client.augment)
+
+
+def _is_scaled(targets: TargetSpec) -> bool:
+    """Return whether the targets pass for maps at another resolution than their images."""
+    return tuple(targets.shape[axis] for axis in targets.pixel_axes or ()) not in ((), targets.image_size)
+
+
+def _is_uncroppable_matrix(scenario: Scenario, data: Partitioned) -> bool:
+    """Return whether the targets cannot be cropped, and are not classes that the model predicts for each pixel."""
+    targets = TargetSpec.from_data(data)
+    if not _is_scaled(targets) or targets.is_regression:
+        return _is_scaled(targets)
+    choice = TaskChoice(scenario, data)
+    output = choice.run_model(choice.loss)
+    return output is not None and output.ndim <= 3
 
 
 def _move_mask_channels(scenario: Scenario, data: Partitioned) -> Partitioned:
@@ -141,13 +162,21 @@ class TaskChoice:
         if isinstance(loss, DiceLoss) or (isinstance(loss, ElementwiseLoss) and targets.pixel_axes):
             by_pixel = replace(loss, output_channels=targets.num_channels)
             output = self.run_model(by_pixel)
-            if output is not None and output.ndim > 2:
+            if output is not None and output.ndim > 2 and not self._needs_output_per_element(loss, output):
                 return by_pixel
         if isinstance(loss, PixelCrossEntropy) and (output := self.run_model(loss)) is not None:
             # The Fisher information is computed without targets, so it needs to be told the axis.
             axes = find_class_axes(output.shape, self.trial_batch[1].shape, loss.class_axis)
             return replace(loss, class_axis=axes[0]) if axes else loss
         return loss
+
+    def _needs_output_per_element(self, loss: Loss, by_pixel: Tensor) -> bool:
+        """Return whether the model fits the targets only if it is built with one output for each of their elements."""
+        size, count = self._targets.size, by_pixel[0].numel()
+        if count >= size or (count > self._targets.num_channels and count * size > _MAX_TRIAL_VALUES):
+            return False
+        output = self.run_model(loss)
+        return output is not None and output[0].numel() == size
 
     def _guess_loss(self) -> Loss:
         targets = self._targets
@@ -209,17 +238,23 @@ class TaskChoice:
                 f"task.class_axis: is for masks, but a target has shape {targets.shape}; remove this key"
             )
         size = tuple(targets.shape[axis] for axis in targets.pixel_axes or ())
-        if _crops(self.scenario) and size not in ((), targets.image_size) and not is_loading_saved_scenario():
+        if _crops(self.scenario) and _is_scaled(targets) and not is_loading_saved_scenario():
             text = f"cannot crop targets of size {size} like their images of size {targets.image_size}"
-            raise ScenarioError(f"client.augment: {text}; give them one size, or only flip")
+            advice = "give them one size, only flip, or set `task.move_targets: false` if they are not maps"
+            raise ScenarioError(f"client.augment: {text}; {advice}")
+        if self._given.move_targets and not targets.pixel_axes:
+            text = f"targets of shape {targets.shape} are no maps of images of size {targets.image_size}"
+            raise ScenarioError(f"task.move_targets: {text}; reshape them, or remove this key")
 
     @contextmanager
     def explaining_guess(self, kind: type[ScenarioError] = TaskMismatchError) -> Iterator[None]:
-        """Add to an error of this kind that the loss was guessed, if it was."""
+        """Add to an error of this kind any doubt about the targets, and that the loss was guessed, if it was."""
         try:
             yield
         except kind as error:
             if self._given.loss is not None:
+                if doubt := self._find_doubt():
+                    raise ScenarioError(f"{error}; {doubt}") from error
                 raise
             doubt = self._find_doubt() or "set task.loss to choose another"
             raise ScenarioError(f"{error}. task.loss is unset, so {self.loss.kind} was guessed: {doubt}") from error
@@ -227,7 +262,15 @@ class TaskChoice:
     def describe(self) -> str:
         """Return the line that names the task and the loss."""
         origin = " (chosen from the targets)" if self._given.loss is None else ""
-        return f"task: {self._name_task()}, loss {self.loss.kind}{origin}"
+        moves = f"; {self._mover} moves the targets too" if self._mover and self._targets.pixel_axes else ""
+        return f"task: {self._name_task()}, loss {self.loss.kind}{origin}{moves}"
+
+    @property
+    def _mover(self) -> str | None:
+        """The key that crops, flips or rotates the images, if any."""
+        if isinstance(self.data, Partitioned) and self.data.shift and self.data.shift.turns is not None:
+            return "data.partition"
+        return "client.augment" if self.scenario.client.augment else None
 
     def _name_task(self) -> str:
         targets, kind = self._targets, self.loss.model_output_kind
@@ -246,24 +289,33 @@ class TaskChoice:
 
     def find_warnings(self) -> Iterator[tuple[str, str]]:
         """Yield (scenario key, warning) for each doubtful reading."""
-        task, targets = self.task, self._targets
+        task = self.task
         yield from self._notes
         if self.loss.couples_examples and self.scenario.client.batch_size == 1:
             yield "client.batch_size", f"is 1, so the loss {self.loss.kind} has no examples to compare; raise it"
-        if self._given.loss is None and (doubt := self._find_doubt()):
-            yield "task.loss", f"{self.loss.kind} is a guess: {doubt}"
+        if doubt := self._find_doubt():
+            yield "task.loss", f"{self.loss.kind} is a guess: {doubt}" if self._given.loss is None else doubt
         output = self.run_model(self.loss) if self._scorer.reads_masks and task.class_axis is None else None
         if output is not None and len(find_class_axes(output.shape, self.trial_batch[1].shape)) > 1:
             text = f"outputs of shape {tuple(output.shape)} are read with the classes last"
             yield "task.class_axis", f"{text}; write 1 for PyTorch's order, or -1 to confirm"
-        rotates = isinstance(self.data, Partitioned) and self.data.shift and self.data.shift.turns is not None
+        if self._mover and task.move_targets is None and (doubt := self._find_doubt_about_moving()):
+            yield self._mover, doubt
+
+    def _find_doubt_about_moving(self) -> str | None:
+        targets = self._targets
+        confirm = "set `task.move_targets: false` if they are not maps"
+        if _is_scaled(targets):
+            return f"moves the targets of shape {targets.shape} as maps of their images; {confirm}, or true if they are"
         may_be_map = len(targets.shape) > 1 or targets.size in (prod(targets.image_size), prod(targets.input_shape))
-        if (rotates or self.scenario.client.augment) and may_be_map and not targets.pixel_axes:
-            text = f"moves the images but not the targets of shape {targets.shape}"
-            advice = f"if they are masks, give them the images' size {targets.image_size}"
-            yield "data.partition" if rotates else "client.augment", f"{text}; {advice}"
+        if targets.pixel_axes or not may_be_map:
+            return None
+        advice = f"if they are masks, give them the images' size {targets.image_size}; {confirm}"
+        return f"moves the images but not the targets of shape {targets.shape}; {advice}"
 
     def _find_doubt(self) -> str | None:
+        if self._given.loss is not None:
+            return explain_doubtful_classes(self.data) if isinstance(self.data, Partitioned) else None
         values = getattr(self.data, "values", None)
         if isinstance(self.scenario.model, LinearRegression) and self._targets.kind == "labels":
             largest = self._targets.num_classes - 1 if values is None else values[-1]
