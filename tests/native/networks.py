@@ -1,6 +1,7 @@
 """Seeded random networks with every layer of the native library, in odd sizes."""
 
 import random
+from itertools import pairwise
 
 import numpy as np
 import torch
@@ -12,6 +13,8 @@ from fedsim.clients.kernels.native.network import Network
 from fedsim.clients.kernels.native.plan import lower_module
 
 WIDTHS = (1, 2, 3, 5, 6, 8, 12, 16, 20, 24, 35)
+BRANCHED = 1000
+"""From this seed on, networks also have groups, gates and concatenations. Digests depend on the earlier ones."""
 
 
 class Residual(nn.Module):
@@ -32,6 +35,23 @@ class Function(nn.Module):
 
     def forward(self, x):
         return self.function(x)
+
+
+class Branches(nn.Module):
+    def __init__(self, join, *branches):
+        super().__init__()
+        self.join, self.branches = join, nn.ModuleList(branches)
+
+    def forward(self, x):
+        return self.join(*[branch(x) for branch in self.branches])
+
+
+def concatenate(*values):
+    return torch.cat(values, 1)
+
+
+def concatenate_twice(a, b):
+    return concatenate(concatenate(a, b).tanh(), concatenate(a, b, a))
 
 
 def draw_norm(r, channels, mixes, flat=False):
@@ -85,13 +105,54 @@ def draw_block(r, channels, mixes):
     return [nn.Conv2d(channels, out, size, stride, r.choice([0, 1, 2, (3, 0)]), bias=bias), *norm, *after]
 
 
+def draw_activation(r):
+    # Enlarged values reach the ceiling of ReLU6.
+    enlarge = Function(lambda x: (y := (z := x + x) + z) + y)
+    return r.choice([[nn.ReLU()], [nn.ReLU6()], [enlarge, nn.ReLU6()], [nn.Sigmoid()], []])
+
+
+def draw_branched_block(r, channels, mixes):
+    def convolve(before, after, size, *options, groups=1):
+        layers = [nn.Conv2d(before, after, size, *options, groups=groups, bias=r.random() < 0.5)]
+        layers += [draw_norm(r, after, mixes)] * (r.random() < 0.4)
+        return nn.Sequential(*layers, *draw_activation(r))
+
+    out, groups, kind = r.choice([*WIDTHS, 56]), r.choice([2, 3]), r.random()
+    window = r.choice([3, 3, 3, 5, 1, 2, (2, 5)]), r.choice([1, 1, 2, (1, 3)]), r.choice([0, 1, 1, 2, (3, 0)])
+    if kind < 0.1:
+        return [convolve(channels, channels * r.choice([1, 2]), *window, groups=channels)]
+    if kind < 0.35:
+        return [convolve(channels, out, 1), convolve(out, out, *window, groups=out)]
+    if kind < 0.55:
+        inner = groups * r.choice([1, 2, 5, 8])
+        return [convolve(channels, inner, 1), convolve(inner, groups * r.choice([1, 3, 9]), *window, groups=groups)]
+    if kind < 0.75:
+        branches = [nn.Identity(), convolve(channels, out, 3, 1, 1), convolve(channels, r.choice(WIDTHS), 1)]
+        r.shuffle(branches)
+        return [r.choice([Branches(concatenate, *branches), Branches(concatenate_twice, *branches[:2])])]
+    if kind < 0.9:
+        squeeze = nn.AdaptiveAvgPool2d(1), nn.Conv2d(channels, out, 1), nn.ReLU(), nn.Conv2d(out, channels, 1)
+        return [Branches(lambda x, gate: x * gate, nn.Identity(), nn.Sequential(*squeeze, nn.Sigmoid()))]
+    return draw_block(r, channels, mixes)
+
+
+def draw_flat_branches(r, width):
+    def draw_branch():
+        return nn.Sequential(nn.Linear(width, width), *r.choice([draw_activation(r), [nn.Softmax(1)]]))
+
+    square = Function(lambda x: x * x)
+    joins = [lambda a, b: a * b, concatenate]
+    return r.choice([nn.Identity(), square, *(Branches(join, draw_branch(), draw_branch()) for join in joins)])
+
+
 def draw_network(seed, *, mixes_examples=True):
     """Return a module in training mode, with a batch for it. The numbers do not depend on the processor."""
     r, numbers = random.Random(seed), np.random.default_rng(seed)
     shape = r.choice([1, 1, 2, 3, 3, 3, 4, 7]), r.randint(7, 26), r.randint(7, 26)
     layers, value = [], torch.zeros(2, *shape)
-    for _ in range(r.choice([0, 1, 2, 2, 3, 3])):
-        block = nn.Sequential(*draw_block(r, value.shape[1], mixes_examples))
+    is_branched = seed >= BRANCHED
+    for _ in range(r.choice([0, 1, 2, 2, 3, 3]) + is_branched):
+        block = nn.Sequential(*(draw_branched_block if is_branched else draw_block)(r, value.shape[1], mixes_examples))
         try:
             value = block(value)
         except RuntimeError:  # The image has become too small.
@@ -106,17 +167,29 @@ def draw_network(seed, *, mixes_examples=True):
         layers.append(nn.Linear(width, width := r.choice([5, 16, 27, 50]), bias=r.random() < 0.8))
         layers += [draw_norm(r, width, mixes_examples, flat=True)] * (r.random() < 0.2)
         layers += [r.choice([nn.ReLU(), nn.Tanh()])] + [nn.Dropout(0.3)] * (r.random() < 0.2)
-    module = nn.Sequential(*layers, nn.Linear(width, classes), *[nn.LogSoftmax(1)] * (r.random() < 0.3))
+    last = nn.LogSoftmax(1)
+    if is_branched:
+        layers += [nn.Linear(width, width := r.choice([5, 16, 27])), nn.Tanh(), draw_flat_branches(r, width)]
+        width, last = layers[-1](torch.zeros(2, width)).shape[1], r.choice([nn.Softmax(1), nn.Sigmoid()])
+    module = nn.Sequential(*layers, nn.Linear(width, classes), *[last] * (r.random() < 0.3))
 
     def draw(*size):
         return torch.from_numpy(2 * numbers.random(size, np.float32) - 1)
 
     for weight in module.parameters():
         weight.data = draw(*weight.shape) * (2 / np.sqrt(weight[0].numel()) if weight.ndim > 1 else 1)
+    for norm, activation in pairwise(module.modules()):
+        if isinstance(activation, nn.ReLU6) and isinstance(norm, nn.BatchNorm2d | nn.GroupNorm) and norm.affine:
+            norm.weight.data *= 8
     for buffer in module.buffers():
         buffer.copy_(draw(*buffer.shape).abs() + 0.5 if buffer.ndim else torch.tensor(3))
     size = r.choice([3, 4, 5, 7, 13])
     return module, draw(size, *shape), torch.from_numpy(numbers.integers(classes, size=size))
+
+
+def list_seeds(end, start=0):
+    """Return some seeds of both kinds of network."""
+    return [first + seed for seed in range(start, end) for first in (0, BRANCHED)]
 
 
 def flatten(tensors):

@@ -18,7 +18,7 @@ import torch
 from fedsim.clients.kernels.native import build, library, structs
 from fedsim.clients.kernels.native.examples import Batch, Examples
 from fedsim.clients.kernels.native.network import Network, Sgd
-from tests.native.networks import compute_gradient, draw_network, open_network
+from tests.native.networks import BRANCHED, compute_gradient, draw_network, list_seeds, open_network
 
 FUNCTIONS = ["forward", "backward", "differentiate", "descend", "train"]
 WARNINGS = ["-Wall", "-Wextra", "-Wshadow", "-Wconversion", "-Werror"]
@@ -30,7 +30,7 @@ SANITIZERS = [
     "-Og",
 ]
 ARM = ["--target=aarch64-linux-gnu", "-Wno-unused-command-line-argument"]
-DIGESTS = {"1": "078ac8ece70f1c1d"}
+DIGESTS = {("1", 0): "078ac8ece70f1c1d", ("1", BRANCHED): "4439f429b62ad791"}
 
 
 def use_every_level(seed):
@@ -45,7 +45,8 @@ def use_every_level(seed):
     masks = tuple(r.integers(3, size=(size, *shape)).astype(np.float32) for _, shape, _ in network.program.dropouts)
     batch = Batch(examples, size, size, masks)
     vectors = list(r.random((3, len(weights)), np.float32))[: seed % 4]
-    network.use_optimizer(Sgd(0.9, 0.01, 0.1, *vectors))
+    clipping = {"clip_norm": 0.3, "shift_decay": 0.02} if seed >= BRANCHED and seed % 3 == 0 else {}
+    network.use_optimizer(Sgd(0.9, 0.01, 0.1, *vectors, **clipping))
     loss, gradient = compute_gradient(network, batch)
     network.descend(gradient, 0.01)
     loss += network.take_step(batch, 0.01) if masks else network.train(examples, size, [size, 2], [0.01, 0.02])
@@ -56,9 +57,11 @@ def use_every_level(seed):
     return weights, gradient, network.arrays["statistics"], np.array(loss), evaluator.predict(batch).numpy()
 
 
-def test_other_bits_need_another_version():
-    digest = hashlib.sha256(b"".join(array.tobytes() for seed in range(40) for array in use_every_level(seed)))
-    assert digest.hexdigest()[:16] == DIGESTS[library.VERSION]
+@pytest.mark.parametrize("first", [0, BRANCHED])
+def test_other_bits_need_another_version(first):
+    arrays = (array for seed in range(first, first + 40) for array in use_every_level(seed))
+    digest = hashlib.sha256(b"".join(array.tobytes() for array in arrays))
+    assert digest.hexdigest()[:16] == DIGESTS[library.VERSION, first]
 
 
 def list_pointers(struct):
@@ -110,8 +113,8 @@ def full(*values, id):
 @pytest.mark.parametrize(
     ("compiler", "flags", "emulator", "seeds"),
     [
-        pytest.param("cc", [*VECTORS, *SANITIZERS], [], 20, id="sanitizers"),
-        pytest.param("cc", [*build.PORTABLE_FLAGS, "-O1"], [], 20, id="portable"),
+        pytest.param("cc", [*VECTORS, *SANITIZERS], [], 15, id="sanitizers"),
+        pytest.param("cc", [*build.PORTABLE_FLAGS, "-O1"], [], 10, id="portable"),
         full("gcc", [*build.PORTABLE_FLAGS, *SANITIZERS], [], 120, id="portable-sanitizers"),
         full("gcc", VECTORS, [], 20, id="gcc"),
         full("clang", VECTORS, [], 60, id="clang"),
@@ -124,7 +127,7 @@ def test_another_build_gives_the_same_bits(compiler, flags, emulator, seeds, tmp
     program = tmp_path / "replay"
     build.compile_sources([compiler, *build.FLAGS, *WARNINGS, *flags], program, [Path(__file__).with_name("replay.c")])
     for first in range(0, seeds, 5):
-        calls, expected = record_calls(range(first, first + 5))
+        calls, expected = record_calls(list_seeds(first + 5, first))
         done = subprocess.run([*emulator, program], input=calls, capture_output=True)
         assert done.returncode == 0, done.stderr.decode()
         at = 0

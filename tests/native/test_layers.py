@@ -12,10 +12,10 @@ from fedsim.clients.kernels.native import sums
 from fedsim.clients.kernels.native.examples import Batch, Examples
 from fedsim.clients.kernels.native.network import Sgd
 from fedsim.clients.kernels.native.structs import Algorithm, Kind
-from tests.native.networks import compute_gradient, draw_network, flatten, open_network
+from tests.native.networks import compute_gradient, draw_network, flatten, list_seeds, open_network
 
-QUICK = 60
-SEEDS = [*range(QUICK), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(QUICK, 600))]
+QUICK = list_seeds(60)
+SEEDS = [*QUICK, *(pytest.param(seed, marks=pytest.mark.full) for seed in list_seeds(600, 60))]
 
 
 def differentiate(module, x, y):
@@ -55,14 +55,16 @@ def test_a_random_network_has_pytorchs_gradients_statistics_and_outputs(seed):
 
 
 def test_the_random_networks_use_every_layer_and_algorithm():
-    nodes = [node for seed in range(QUICK) for node in open_network(*draw_network(seed))[0].program.nodes]
+    nodes = [node for seed in QUICK for node in open_network(*draw_network(seed))[0].program.nodes]
     assert {node.kind for node in nodes} == set(Kind)
     options = [node.options for node in nodes if node.kind == Kind.CONVOLUTION]
     assert len({(o["algorithm"], o["skips_losers"]) for o in options}) == 2 * len(Algorithm)
     assert len({(o["algorithm"], o["window"][0]) for o in options if o["algorithm"]}) == 4
+    assert len({node.options["algorithm"] for node in nodes if node.kind == Kind.GROUPED}) == 2
+    assert {node.kind for node in nodes if "has_ceiling" in node.options} == {Kind.NORM, Kind.SUM}
 
 
-@pytest.mark.parametrize("seed", range(15))
+@pytest.mark.parametrize("seed", list_seeds(15))
 def test_clipped_gradients_leave_out_an_example_that_is_not_finite(seed):
     module, x, y = draw_network(seed, mixes_examples=False)
     exact = deepcopy(module.eval()).double()
@@ -76,7 +78,7 @@ def test_clipped_gradients_leave_out_an_example_that_is_not_finite(seed):
     assert_tensors_agree(network, total, np.minimum(1, bound / norms) @ rows)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", list_seeds(10))
 def test_the_fused_step_equals_a_step_with_the_stored_gradient(seed):
     module, x, y = draw_network(seed)
     results = []
@@ -112,18 +114,18 @@ def test_a_large_mean_does_not_spoil_the_variance():
     np.testing.assert_allclose(network.predict(batch), module.double()(x.double()).detach(), atol=1e-4)
 
 
-@pytest.mark.parametrize("function", [nn.Tanh(), nn.LogSoftmax(1)])
+@pytest.mark.parametrize("function", [nn.Tanh(), nn.Sigmoid(), nn.Softmax(1), nn.LogSoftmax(1)])
 def test_the_librarys_own_functions_are_accurate(function):
     module = nn.Sequential(nn.Linear(1, 2, bias=False), function)
     module[0].weight.data = torch.tensor([[1.0], [-1.0]])
     x = torch.logspace(-20, 20, 5000)[:, None]
     network, batch = open_network(module, x)
-    floor = 0 if isinstance(function, nn.Tanh) else 1e-9
+    floor = 1e-9 if isinstance(function, nn.LogSoftmax) else 2e-38
     np.testing.assert_allclose(network.predict(batch), module.double()(x.double()).detach(), rtol=1e-6, atol=floor)
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-@pytest.mark.parametrize("activation", [nn.ReLU, nn.Tanh])
+@pytest.mark.parametrize("activation", [nn.ReLU, nn.Tanh, nn.Sigmoid])
 @pytest.mark.parametrize("place", range(7))
 def test_a_value_that_is_not_finite_reaches_the_update_as_in_pytorch(bad, activation, place):
     torch.manual_seed(0)

@@ -131,7 +131,7 @@ def test_the_library_reads_the_same_batches_as_python(run, monkeypatch):
     ("cause", "settings"),
     [
         ("GELU", {"model": {"name": USER + "with_gelu"}}),
-        ("groups", {"model": {"name": USER + "with_groups"}}),
+        ("dilation", {"model": {"name": USER + "with_dilation"}}),
         ("client.accumulate", {"client": {"accumulate": 2}}),
         ("client.lane", {"client": {"lane": 2}}),
         ("client.work", {"client": {"work": "zeroth_order"}} | BUILT_IN),

@@ -57,8 +57,8 @@ def with_gelu():
     return nn.Sequential(nn.Conv2d(3, 4, (8, 12)), nn.GELU(), nn.Flatten())
 
 
-def with_groups():
-    return nn.Sequential(nn.Conv2d(3, 6, (8, 12), groups=3), nn.Flatten(), nn.Linear(6, 4))
+def with_dilation():
+    return nn.Sequential(nn.Conv2d(3, 6, (2, 2), dilation=(7, 11)), nn.Flatten(), nn.Linear(6, 4))
 
 
 def smoothed(output, y):

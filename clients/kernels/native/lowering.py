@@ -9,7 +9,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, reduce
 from itertools import accumulate
 from math import prod
 from typing import Any
@@ -26,7 +26,13 @@ from fedsim.clients.kernels.tracing.table import Layer, Shape, Table, Unsupporte
 _MAX_ENTRIES = 1 << 24
 """Positions within an example are float32 or int32."""
 _POOL_2X2 = (2, 2, 2, 2, 0, 0)
-_TAKING_RELU = (Kind.DENSE, Kind.CONVOLUTION, Kind.MAX_POOL, Kind.AVERAGE_POOL, Kind.NORM, Kind.SUM)
+_POINTWISE = (1, 1, 1, 1, 0, 0)
+_WINOGRAD_WINDOWS = ((3, 3, 1, 1), (5, 5, 1, 1))
+_MAX_TAPS_WITHOUT_WINNERS = 16
+"""For a patch up to this length, listing the winners of the pooling costs more than it saves."""
+CONVOLUTIONS = (Kind.CONVOLUTION, Kind.POINTWISE, Kind.DEPTHWISE, Kind.GROUPED)
+_TAKING_RELU6 = (Kind.NORM, Kind.SUM)
+_TAKING_RELU = (*_TAKING_RELU6, *CONVOLUTIONS, Kind.DENSE, Kind.MAX_POOL, Kind.AVERAGE_POOL)
 
 
 @dataclass(frozen=True, eq=False)
@@ -71,6 +77,10 @@ class Node:
 
     @property
     def is_relu(self) -> bool:
+        return self.is_relu_or_relu6 and "has_ceiling" not in self.options
+
+    @property
+    def is_relu_or_relu6(self) -> bool:
         return self.kind == Kind.SUM and len(self.inputs) == 1
 
 
@@ -142,7 +152,7 @@ def lower(
         while _rewrite_one_pair(nodes, rewrite):
             pass
     for node in nodes:
-        if node.kind == Kind.CONVOLUTION:
+        if node.kind in (Kind.CONVOLUTION, Kind.GROUPED):
             _choose_algorithm(node)
     sizes = [weight.numel() for weight in weights]
     return Program(table, translator.values[0], nodes, sizes, statistics, translator.dropouts)
@@ -159,6 +169,7 @@ class _Translator:
         self.values = [Value(prod(table.input_shape))]
         self.nodes: list[Node] = []
         self.dropouts: list[tuple[Node, Shape, float]] = []
+        self._concatenations: dict[tuple[Value, Value], Value] = {}
 
     def translate(self, layer: Layer) -> Value:
         op, before = layer.operation, self._table.get_shape(layer.inputs[0])
@@ -170,14 +181,19 @@ class _Translator:
             case ops.Dense() if len(before) == 1:
                 return self._add(Kind.DENSE, layer, op, before[0])
             case ops.Convolution():
-                if op.groups != 1 or op.dilation != (1, 1):
-                    raise UnsupportedError(f"{layer.name} has {'groups' if op.groups != 1 else 'dilation'}")
-                window = (*op.weight.shape[2:], *op.stride, *op.padding)
-                return self._add(Kind.CONVOLUTION, layer, op, before[0] * window[0] * window[1], window=window)
+                return self._add_convolution(layer, op, before[0])
             case ops.Activation(name="relu"):
                 return self._add(Kind.SUM, layer, has_relu=True)
             case ops.Activation(name="tanh"):
                 return self._add(Kind.TANH, layer)
+            case ops.Activation(name="relu6"):
+                return self._add(Kind.SUM, layer, has_relu=True, has_ceiling=True)
+            case ops.Activation(name="sigmoid"):
+                return self._add(Kind.SIGMOID, layer)
+            case ops.ScaleChannels():
+                return self._add(Kind.SCALE_CHANNELS, layer)
+            case ops.Concatenate():
+                return reduce(self._concatenate, (self._arrange(index) for index in layer.inputs))
             case ops.Add():
                 return self._add(Kind.SUM, layer)
             case ops.Pool() if len(before) == 3:
@@ -205,9 +221,29 @@ class _Translator:
                 return self._add(Kind.NORM, layer, op, groups=1, eps=op.eps, statistics=-1)
             case ops.BatchNorm():
                 return self._add_batch_norm(layer, op)
+            case ops.Softmax() if len(before) == 1:
+                return self._add(Kind.SOFTMAX, layer)
             case ops.LogSoftmax() if len(before) == 1:
                 return self._add(Kind.LOG_SOFTMAX, layer)
         raise UnsupportedError(f"the library has no layer for {layer.name}")
+
+    def _add_convolution(self, layer: Layer, op: ops.Convolution, channels: int) -> Value:
+        if op.dilation != (1, 1):
+            raise UnsupportedError(f"{layer.name} has dilation")
+        window = (*op.weight.shape[2:], *op.stride, *op.padding)
+        kind = Kind.GROUPED
+        if op.groups == 1:
+            kind = Kind.CONVOLUTION
+        elif op.groups == channels == layer.shape[0]:
+            kind = Kind.DEPTHWISE
+        return self._add(kind, layer, op, channels // op.groups * prod(window[:2]), window=window, groups=op.groups)
+
+    def _concatenate(self, first: Value, second: Value) -> Value:
+        # A DenseNet may join a growing list in each layer, which then copies only once.
+        if (first, second) not in self._concatenations:
+            output = replace(first, channels=first.channels + second.channels)
+            self._concatenations[first, second] = self._append(Node(Kind.CONCATENATE, [first, second], output))
+        return self._concatenations[first, second]
 
     def _add_batch_norm(self, layer: Layer, op: ops.BatchNorm) -> Value:
         offset, smallest = -1, 0
@@ -245,7 +281,7 @@ class _Translator:
     def flatten(self, value: Value) -> Value:
         return value if value.pixels == 1 else self._append(Node(Kind.TO_FLAT, [value], Value(prod(value.shape))))
 
-    def _arrange(self, index: int, *, for_convolution: bool) -> Value:
+    def _arrange(self, index: int, *, for_convolution: bool = False) -> Value:
         """Return a value in the layout of its shape. A reshape has left it in that of an earlier one."""
         value, shape = self.values[index], _as_image(self._table.get_shape(index))
         if value.shape != shape:
@@ -285,10 +321,9 @@ def _fuse(nodes: list[Node], first: Node, second: Node) -> bool:
     is_pool = second.kind == Kind.MAX_POOL and second.options["window"] == _POOL_2X2 and is_halved
     if is_pool and first.kind == Kind.CONVOLUTION and "has_pool" not in first.options:
         first.options["has_pool"] = True
-    elif not (second.is_relu and first.kind in _TAKING_RELU):
+    elif not (second.is_relu_or_relu6 and first.kind in (_TAKING_RELU if second.is_relu else _TAKING_RELU6)):
         return False
-    if second.options.get("has_relu"):
-        first.options["has_relu"] = True
+    first.options |= {name: True for name in ("has_relu", "has_ceiling") if name in second.options}
     first.output = second.output
     nodes.remove(second)
     return True
@@ -296,12 +331,16 @@ def _fuse(nodes: list[Node], first: Node, second: Node) -> bool:
 
 def _choose_algorithm(node: Node) -> None:
     x, y, window = node.inputs[0], node.output, node.options["window"]
-    has_pool = node.options.get("has_pool", False)
+    has_pool, channels = node.options.get("has_pool", False), x.channels // node.options["groups"]
+    is_pointwise = window == _POINTWISE and x.shape[1:] == y.shape[1:] and not (has_pool or x.is_compact)
+    if is_pointwise and node.kind == Kind.CONVOLUTION:
+        node.kind = Kind.POINTWISE
+        return
     algorithm = Algorithm.DIRECT
-    if window[:4] in ((3, 3, 1, 1), (5, 5, 1, 1)) and min(y.height, y.width) << has_pool >= 3:
-        if x.is_compact and x.channels in (1, 3) and y.width << has_pool >= 4:
+    if window[:4] in _WINOGRAD_WINDOWS and min(y.height, y.width) << has_pool >= 3:
+        if x.is_compact and channels in (1, 3) and y.width << has_pool >= 4:
             algorithm = Algorithm.WINOGRAD_ROWS
-        elif x.channels > LANES // 2:
+        elif channels > LANES // 2:
             algorithm = Algorithm.WINOGRAD
-    # Listing the winners costs more than it saves if a patch is short.
-    node.options |= {"algorithm": algorithm, "skips_losers": has_pool and x.channels * window[0] * window[1] > 16}
+    skips_losers = has_pool and channels * window[0] * window[1] > _MAX_TAPS_WITHOUT_WINNERS
+    node.options |= {"algorithm": algorithm, "skips_losers": skips_losers}

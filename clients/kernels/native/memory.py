@@ -9,8 +9,11 @@ from typing import Any
 from fedsim.clients.kernels.native import structs
 from fedsim.clients.kernels.native.arrays import LINE, Floats, allocate, round_up
 from fedsim.clients.kernels.native.library import load_library
-from fedsim.clients.kernels.native.lowering import Program, Value
+from fedsim.clients.kernels.native.lowering import CONVOLUTIONS, Node, Program, Value
 from fedsim.clients.kernels.native.structs import Kind
+
+_IN_PLACE = (Kind.NORM, Kind.SUM, Kind.SCALE_CHANNELS, Kind.TANH, Kind.SIGMOID, Kind.DROPOUT)
+"""These layers may overwrite their output's gradient with that of their first input."""
 
 
 class Memory:
@@ -57,7 +60,9 @@ class Memory:
         blocks = {program.input: self._take_for(program.input)}
         last_readers = {value: node for node in program.nodes for value in node.inputs}
         self.input = _describe(program.input, blocks[program.input])
-        needed = _list_saved_values(program) if for_training else set(program.features)
+        needed = set(program.features)
+        if for_training:
+            needed.update(*map(_list_saved_values, program.nodes))
         for node, layer in zip(program.nodes, self.layers, strict=True):
             blocks[node.output] = self._take_for(node.output)
             layer.y = _describe(node.output, blocks[node.output])
@@ -85,10 +90,10 @@ class Memory:
                 continue
             layer.y.gradient = totals[node.output].ctypes.data
             done = [totals[node.output]]
-            for tensor, value in zip((layer.x, layer.other), node.inputs, strict=False):
+            for position, (tensor, value) in enumerate(zip((layer.x, layer.other), node.inputs, strict=False)):
                 if value not in trained:
                     continue
-                own = self._take_for(value)
+                own = done.pop() if position == 0 and node.kind in _IN_PLACE else self._take_for(value)
                 tensor.gradient = own.ctypes.data
                 if totals.setdefault(value, own) is not own:
                     tensor.total = totals[value].ctypes.data
@@ -108,14 +113,12 @@ def _describe(value: Value, block: Floats) -> structs.Tensor:
     )
 
 
-def _list_saved_values(program: Program) -> set[Value]:
-    """Return the values that the backward pass reads."""
-    inputs = {node.inputs[0] for node in program.nodes if node.kind in (Kind.DENSE, Kind.CONVOLUTION, Kind.NORM)}
-    return inputs | {
-        node.output
-        for node in program.nodes
-        if node.kind in (Kind.TANH, Kind.LOG_SOFTMAX) or "has_relu" in node.options
-    }
+def _list_saved_values(node: Node) -> list[Value]:
+    """Return the values that a layer's backward pass reads."""
+    reads_inputs = node.kind in (*CONVOLUTIONS, Kind.DENSE, Kind.NORM, Kind.SCALE_CHANNELS)
+    reads_relu = "has_relu" in node.options and node.kind != Kind.NORM
+    reads_output = reads_relu or node.kind in (Kind.TANH, Kind.SIGMOID, Kind.SOFTMAX, Kind.LOG_SOFTMAX)
+    return node.inputs * reads_inputs + [node.output] * reads_output
 
 
 def describe_parameters(program: Program) -> tuple[ctypes.Array[structs.Parameter], int]:

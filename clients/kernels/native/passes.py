@@ -7,7 +7,7 @@ up to the features, and PyTorch the few flat layers of the head.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, cast
 
@@ -24,6 +24,13 @@ from fedsim.clients.kernels.step_hooks.models import ForwardPass, is_trained_lay
 from fedsim.clients.kernels.tracing import table as ops
 from fedsim.clients.kernels.tracing.table import Layer, Table, UnsupportedError
 from fedsim.models.modules.building import list_trainable_parameters
+
+_HEAD_ACTIVATIONS: dict[str, Callable[[Tensor], Tensor]] = {
+    "relu": torch.relu,
+    "relu6": functional.relu6,
+    "tanh": torch.tanh,
+    "sigmoid": torch.sigmoid,
+}
 
 
 class Passes:
@@ -97,9 +104,11 @@ class Passes:
                 bias = None if op.bias is None else head[self._indices[id(op.bias)]]
                 return functional.linear(x, head[self._indices[id(op.weight)]], bias)
             case ops.Activation():
-                return x.relu() if op.name == "relu" else x.tanh()
+                return _HEAD_ACTIVATIONS[op.name](x)
             case ops.Dropout():
                 return functional.dropout(x, op.p)
+            case ops.Softmax():
+                return x.softmax(1)
             case ops.LogSoftmax():
                 return x.log_softmax(1)
         return x.reshape(-1, *layer.shape)
@@ -123,8 +132,10 @@ def _find_start_of_head(table: Table, name: str) -> int:
 def _fits_head(layer: Layer) -> bool:
     op = layer.operation
     if isinstance(op, ops.Activation):
-        return op.name in ("relu", "tanh")
-    return isinstance(op, ops.Dense | ops.Reshape | ops.LogSoftmax) or (isinstance(op, ops.Dropout) and not op.channels)
+        return op.name in _HEAD_ACTIVATIONS
+    if isinstance(op, ops.Dropout):
+        return not op.channels
+    return isinstance(op, ops.Dense | ops.Reshape | ops.Softmax | ops.LogSoftmax)
 
 
 class _Body(torch.autograd.Function):

@@ -12,7 +12,8 @@ LANES = 8
 
 Kind = IntEnum(
     "Kind",
-    "DENSE CONVOLUTION MAX_POOL AVERAGE_POOL NORM SUM TANH DROPOUT TO_IMAGE TO_FLAT PAD_CHANNELS LOG_SOFTMAX",
+    "DENSE CONVOLUTION MAX_POOL AVERAGE_POOL NORM SUM TANH DROPOUT TO_IMAGE TO_FLAT PAD_CHANNELS LOG_SOFTMAX "
+    "POINTWISE DEPTHWISE GROUPED SIGMOID SOFTMAX SCALE_CHANNELS CONCATENATE",
     start=0,
 )
 Algorithm = IntEnum("Algorithm", "DIRECT WINOGRAD_ROWS WINOGRAD", start=0)
@@ -40,9 +41,9 @@ class Layer(Structure):
         (c_int64, "kind"),
         (Tensor, "x other y"),
         (c_void_p, "weight bias saved"),
-        (c_int64, "has_relu"),
+        (c_int64, "has_relu has_ceiling"),
         (Window, "window"),
-        (c_int64, "algorithm has_pool skips_losers planned_batch groups statistics smallest_batch"),
+        (c_int64, "groups algorithm has_pool skips_losers planned_batch statistics smallest_batch"),
         (c_double, "eps momentum"),
         (c_int64, "counts_padding drops_channels first_channel"),
     )

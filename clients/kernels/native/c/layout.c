@@ -1,4 +1,5 @@
-/* Layers that only move entries: between PyTorch's order and an image's, and among channels of zeros. */
+/* Layers that only move entries: between PyTorch's order and an image's, or to other channels. Their backward
+ * passes move the gradients the other way. */
 #include "matrix.h"
 
 INLINE void interleave(Index channels, Index pixels, const float *restrict flat, float *restrict image) {
@@ -34,19 +35,49 @@ void reorder_backward(const Call *call, const Layer *layer) {
     }
 }
 
+/* Copy some channels of all pixels. `from` and `to` point to the first, in tensors with these strides. */
+void copy_channels(Index batch, Index channels, const Tensor *source, const float *from, const Tensor *target,
+                   float *to) {
+    Index from_step = get_pixel_distance(source), to_step = get_pixel_distance(target);
+    Index pixels = batch * count_pixels(source);
+    FOR (p, pixels) {
+        const float *a = from + p * from_step;
+        float *b = to + p * to_step;
+        if (channels < LANES) {
+            store_some(b, load_few(a, channels), channels);
+            continue;
+        }
+        FOR_VECTORS (i, channels - LANES) store(b + i, in_register(load(a + i)));
+        store(b + channels - LANES, load(a + channels - LANES));
+    }
+}
+
+/* y [batch][pixel] = the channels of x, from `first_channel` on, among zeros */
 void pad_channels_forward(const Call *call, const Layer *layer) {
     const Tensor *x = &layer->x, *y = &layer->y;
-    FOR (n, call->batch) {
-        clear(values_of(y, n), count_floats(y));
-        FOR (p, count_pixels(x))
-            copy(values_of(y, n) + p * y->pixel + layer->first_channel, values_of(x, n) + p * x->pixel, x->channels);
-    }
+    clear(y->values, call->batch * y->example);
+    copy_channels(call->batch, x->channels, x, x->values, y, y->values + layer->first_channel);
 }
 
 void pad_channels_backward(const Call *call, const Layer *layer) {
     const Tensor *x = &layer->x, *y = &layer->y;
-    FOR (n, call->batch)
-        FOR (p, count_pixels(x))
-            copy(gradient_of(x, n) + p * x->pixel, gradient_of(y, n) + p * y->pixel + layer->first_channel,
-                 x->channels);
+    copy_channels(call->batch, x->channels, y, y->gradient + layer->first_channel, x, x->gradient);
+}
+
+/* y [batch][pixel] = the channels of x, and then those of `other` */
+void concatenate_forward(const Call *call, const Layer *layer) {
+    const Tensor *x = &layer->x, *other = &layer->other, *y = &layer->y;
+    FOR (n, call->batch) {
+        copy_channels(1, x->channels, x, values_of(x, n), y, values_of(y, n));
+        copy_channels(1, other->channels, other, values_of(other, n), y, values_of(y, n) + x->channels);
+    }
+}
+
+void concatenate_backward(const Call *call, const Layer *layer) {
+    const Tensor *x = &layer->x, *other = &layer->other, *y = &layer->y;
+    FOR (n, call->batch) {
+        const float *dy = gradient_of(y, n);
+        if (x->gradient) copy_channels(1, x->channels, y, dy, x, gradient_of(x, n));
+        if (other->gradient) copy_channels(1, other->channels, y, dy + x->channels, other, gradient_of(other, n));
+    }
 }

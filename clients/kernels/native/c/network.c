@@ -3,30 +3,35 @@
 
 static const struct {
     Pass *forward, *backward;
+    ScratchSize *scratch_size;
 } PASSES[] = {
-    [DENSE] = {dense_forward, dense_backward},
-    [CONVOLUTION] = {convolution_forward, convolution_backward},
-    [MAX_POOL] = {max_pool_forward, max_pool_backward},
-    [AVERAGE_POOL] = {average_pool_forward, average_pool_backward},
-    [NORM] = {norm_forward, norm_backward},
-    [SUM] = {sum_forward, sum_backward},
-    [TANH] = {tanh_forward, tanh_backward},
-    [DROPOUT] = {dropout_forward, dropout_backward},
-    [TO_IMAGE] = {reorder_forward, reorder_backward},
-    [TO_FLAT] = {reorder_forward, reorder_backward},
-    [PAD_CHANNELS] = {pad_channels_forward, pad_channels_backward},
-    [LOG_SOFTMAX] = {log_softmax_forward, log_softmax_backward},
+    [DENSE] = {dense_forward, dense_backward, dense_scratch_size},
+    [CONVOLUTION] = {convolution_forward, convolution_backward, convolution_scratch_size},
+    [POINTWISE] = {pointwise_forward, pointwise_backward, pointwise_scratch_size},
+    [DEPTHWISE] = {depthwise_forward, depthwise_backward, depthwise_scratch_size},
+    [GROUPED] = {grouped_forward, grouped_backward, grouped_scratch_size},
+    [MAX_POOL] = {max_pool_forward, max_pool_backward, NULL},
+    [AVERAGE_POOL] = {average_pool_forward, average_pool_backward, NULL},
+    [NORM] = {norm_forward, norm_backward, norm_scratch_size},
+    [SUM] = {sum_forward, sum_backward, NULL},
+    [SCALE_CHANNELS] = {scale_channels_forward, scale_channels_backward, NULL},
+    [TANH] = {tanh_forward, tanh_backward, NULL},
+    [SIGMOID] = {sigmoid_forward, sigmoid_backward, NULL},
+    [DROPOUT] = {dropout_forward, dropout_backward, dropout_scratch_size},
+    [TO_IMAGE] = {reorder_forward, reorder_backward, NULL},
+    [TO_FLAT] = {reorder_forward, reorder_backward, NULL},
+    [PAD_CHANNELS] = {pad_channels_forward, pad_channels_backward, NULL},
+    [CONCATENATE] = {concatenate_forward, concatenate_backward, NULL},
+    [SOFTMAX] = {softmax_forward, softmax_backward, NULL},
+    [LOG_SOFTMAX] = {log_softmax_forward, log_softmax_backward, NULL},
 };
 
-/* The floats of scratch memory that the calls of a network need. */
+/* The floats of scratch memory that the calls of a network need. Augmentation takes up to one example. */
 Index fedsim_scratch_size(const Call *call) {
     Index size = call->input.channels;
     FOR (l, call->num_layers) {
         const Layer *layer = call->layers + l;
-        if (layer->kind == DENSE) size = most(size, dense_scratch_size(layer));
-        if (layer->kind == CONVOLUTION) size = most(size, convolution_scratch_size(layer));
-        if (layer->kind == NORM) size = most(size, norm_scratch_size(layer));
-        if (layer->kind == DROPOUT) size = most(size, count_floats(&layer->x));
+        if (PASSES[layer->kind].scratch_size) size = most(size, PASSES[layer->kind].scratch_size(layer));
     }
     return size;
 }

@@ -37,7 +37,14 @@ typedef enum {
     TO_IMAGE,
     TO_FLAT,
     PAD_CHANNELS,
-    LOG_SOFTMAX
+    LOG_SOFTMAX,
+    POINTWISE,
+    DEPTHWISE,
+    GROUPED,
+    SIGMOID,
+    SOFTMAX,
+    SCALE_CHANNELS,
+    CONCATENATE
 } Kind;
 typedef enum { DIRECT, WINOGRAD_ROWS, WINOGRAD } Algorithm;
 
@@ -47,11 +54,13 @@ typedef struct {
 
 typedef struct {
     Index kind;
-    Tensor x, other, y;             /* Only a sum has an `other` input. */
+    Tensor x, other, y;             /* A sum, a scaling and a concatenation have an `other` input. */
     const Parameter *weight, *bias; /* Either may be null. */
     float *saved;                   /* Pooling winners, a normalization's moments, or a dropout mask. */
     Index has_relu;                 /* A ReLU follows. */
+    Index has_ceiling;              /* That ReLU is a ReLU6. Only a sum or a normalization can have one. */
     Window window;
+    Index groups; /* Of channels, in a grouped convolution or a group normalization. */
 
     /* Convolution */
     Index algorithm;
@@ -60,7 +69,6 @@ typedef struct {
     Index planned_batch; /* Scratch memory is laid out for this many examples. */
 
     /* Normalization */
-    Index groups;         /* 0 for batch normalization. */
     Index statistics;     /* The offset of the running means, variances and count, or -1. */
     Index smallest_batch; /* Smaller batches are normalized with the running statistics. */
     double eps, momentum; /* A negative momentum means a cumulative average. */
@@ -138,6 +146,10 @@ INLINE Index count_pixels(const Tensor *t) { return t->height * t->width; }
 INLINE Index count_floats(const Tensor *t) { return count_pixels(t) * t->pixel; }
 INLINE float *values_of(const Tensor *t, Index n) { return t->values + n * t->example; }
 INLINE float *gradient_of(const Tensor *t, Index n) { return t->gradient + n * t->example; }
+/* The distance between all consecutive pixels of a batch. */
+INLINE Index get_pixel_distance(const Tensor *t) { return count_pixels(t) == 1 ? t->example : t->pixel; }
+/* So many examples share a gradient of the parameters. */
+INLINE Index count_summed_examples(const Call *call) { return call->mode == PER_EXAMPLE ? 1 : call->batch; }
 INLINE bool trains(const Parameter *p) { return p && !p->is_frozen; }
 
 /* Some entries of a bias or a scale, which is `absent` everywhere if the layer has none. */
@@ -145,21 +157,33 @@ INLINE Vec load_parameter(const Call *call, const Parameter *p, Index first, flo
     return p ? load_some(call->weights + p->offset + first, p->size - first) : splat(absent);
 }
 
+#define RELU6_CEILING 6.F
+
+INLINE Vec apply_ceiling(Vec y) { return choose(above(y, splat(RELU6_CEILING)), splat(RELU6_CEILING), y); }
+INLINE Vec ceiling_gradient(Vec y, Vec dy) { return unless(at_most(splat(RELU6_CEILING), y), dy); }
+
 typedef void Pass(const Call *call, const Layer *layer);
 Pass dense_forward, dense_backward;
 Pass convolution_forward, convolution_backward;
+Pass pointwise_forward, pointwise_backward, depthwise_forward, depthwise_backward, grouped_forward, grouped_backward;
 Pass max_pool_forward, max_pool_backward, average_pool_forward, average_pool_backward;
 Pass norm_forward, norm_backward;
 Pass sum_forward, sum_backward, tanh_forward, tanh_backward, dropout_forward, dropout_backward;
+Pass sigmoid_forward, sigmoid_backward, scale_channels_forward, scale_channels_backward;
+Pass concatenate_forward, concatenate_backward;
 Pass reorder_forward, reorder_backward, pad_channels_forward, pad_channels_backward;
-Pass log_softmax_forward, log_softmax_backward;
+Pass softmax_forward, softmax_backward, log_softmax_forward, log_softmax_backward;
 
-Index dense_scratch_size(const Layer *layer);
-Index convolution_scratch_size(const Layer *layer);
-Index norm_scratch_size(const Layer *layer);
+typedef Index ScratchSize(const Layer *layer);
+ScratchSize dense_scratch_size, convolution_scratch_size, norm_scratch_size, dropout_scratch_size;
+ScratchSize pointwise_scratch_size, depthwise_scratch_size, grouped_scratch_size;
 
 void load_examples(const Call *call);
+void add_bias_and_apply_relu(const Call *call, const Layer *layer, float *y, Index pixels);
 void undo_relu(const Layer *layer, Index n);
+void undo_relu_and_sum_bias(const Layer *layer, Index n, float *dbias);
+void copy_channels(Index batch, Index channels, const Tensor *source, const float *from, const Tensor *target,
+                   float *to);
 double cross_entropy(const Call *call, const Tensor *logits);
 void dense_add_gradient(const Call *call, const Layer *layer, const float *dy, Index dy_row);
 void add_clipped_gradients(const Call *call);

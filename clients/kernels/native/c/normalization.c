@@ -2,7 +2,16 @@
  *
  * Both take sums over the pixels of each channel, and pool them: over the batch, or over a group of one example's
  * channels. So batch normalization treats the batch as one range of examples, with one channel in each group, and group
- * normalization treats each example as a range. `saved` has the means and the inverse deviations of each range. */
+ * normalization treats each example as a range. `saved` has the means and the inverse deviations of each range.
+ *
+ * The backward pass: let u = x - mean, s = 1 / sqrt(variance + eps) and a = weight s, so that y = a u + bias. Then
+ * dbias = sum(dy) and dweight = s sum(dy u). Each of a group's m entries also moves the mean by 1 / m and the variance
+ * by 2 u / m, and ds / dvariance = -s^3 / 2. With sums over the group,
+ *
+ *     dx = a dy + b u + c,   b = -s^2 sum(a dy u) / m,   c = -sum(a dy) / m.
+ *
+ * Running statistics do not depend on x, so with them b = c = 0. x, y and their gradients are [batch][pixel][channel],
+ * and dx may take the place of dy. */
 #include "network.h"
 
 /* So many pixels are summed in float32, from the cache. The sums of such blocks are added in float64. */
@@ -14,25 +23,27 @@ typedef struct {
     Index group;        /* The channels that share their moments. */
     float *mean, *inverse;
     double *sums, *products; /* [channel] */
-    float *a, *b, *c;        /* [channel] coefficients */
+    float *b, *c;            /* [channel] */
 } Range;
 
-Index norm_scratch_size(const Layer *layer) { return 9 * layer->x.pixel; }
+/* Where the vectors of one entry per channel start in scratch memory. A double takes two floats. */
+enum { SUMS = 0, PRODUCTS = 2, B = 4, C, DWEIGHT, DBIAS, NUM_VECTORS };
+
+Index norm_scratch_size(const Layer *layer) { return NUM_VECTORS * layer->x.pixel; }
 
 static Range open_range(const Call *call, const Layer *layer, Index first) {
     const Tensor *x = &layer->x;
     Range range = {.first = first, .count = layer->groups ? 1 : call->batch};
     range.rows = range.count * count_pixels(x);
-    range.step = count_pixels(x) == 1 ? x->example : x->pixel;
+    range.step = get_pixel_distance(x);
     range.group = layer->groups ? x->channels / layer->groups : 1;
     range.mean = layer->saved + 2 * first * x->pixel;
     range.inverse = range.mean + x->pixel;
-    range.sums = (void *)call->scratch;
-    range.products = range.sums + x->pixel;
-    range.a = call->scratch + 4 * x->pixel;
-    range.b = range.a + x->pixel;
-    range.c = range.b + x->pixel;
-    clear(call->scratch, 7 * x->pixel);
+    range.sums = (void *)(call->scratch + SUMS * x->pixel);
+    range.products = (void *)(call->scratch + PRODUCTS * x->pixel);
+    range.b = call->scratch + B * x->pixel;
+    range.c = call->scratch + C * x->pixel;
+    clear(call->scratch, DWEIGHT * x->pixel);
     return range;
 }
 
@@ -94,44 +105,72 @@ static void find_moments(const Call *call, const Layer *layer, const Range *r) {
     }
 }
 
+/* One vector of channels: before the ReLU, y = a (x - mean) + bias. */
+typedef struct {
+    Vec mean, a, bias;
+} Affine;
+
+INLINE Affine load_affine(const Call *call, const Layer *layer, const Range *r, Index f) {
+    Vec a = mul(load_parameter(call, layer->weight, f, 1), load(r->inverse + f));
+    return (Affine){load(r->mean + f), a, load_parameter(call, layer->bias, f, 0)};
+}
+
+typedef enum { NO_RELU, RELU, RELU6 } Activation;
+
+#define WITH_ACTIVATION(function, call, layer, range)           \
+    ((layer)->has_ceiling ? function(RELU6, call, layer, range) \
+     : (layer)->has_relu  ? function(RELU, call, layer, range)  \
+                          : function(NO_RELU, call, layer, range))
+
+/* Loop over the pixels of the block at `start`. `at` is the offset of their vector of channels `f`. */
+#define FOR_BLOCK(at, r, start, f)                                                                         \
+    for (Index at = (start) * (r).step + (f), end = least((start) + BLOCK, (r).rows) * (r).step; at < end; \
+         at += (r).step)
+
+INLINE void write_output(Activation activation, const Call *call, const Layer *layer, const Range r) {
+    const float *x = values_of(&layer->x, r.first);
+    float *y = values_of(&layer->y, r.first);
+    for (Index start = 0; start < r.rows; start += BLOCK)
+        FOR_VECTORS (f, layer->x.channels) {
+            const Affine map = load_affine(call, layer, &r, f);
+            FOR_BLOCK (at, r, start, f) {
+                prefetch(x, at + BLOCK * r.step);
+                prefetch(y, at + BLOCK * r.step);
+                Vec z = mad(sub(load(x + at), map.mean), map.a, map.bias);
+                if (activation == RELU6) z = apply_ceiling(z);
+                store(y + at, activation == NO_RELU ? z : relu(z));
+            }
+        }
+}
+
 void norm_forward(const Call *call, const Layer *layer) {
     FOR (first, layer->groups ? call->batch : 1) {
         const Range r = open_range(call, layer, first);
         find_moments(call, layer, &r);
-        const float *x = values_of(&layer->x, first);
-        float *y = values_of(&layer->y, first);
-        Vec lowest = splat(layer->has_relu ? 0 : -INFINITY);
-        for (Index start = 0, step = r.step; start < r.rows; start += BLOCK)
-            FOR_VECTORS (f, layer->x.channels) {
-                Vec scale = mul(load_parameter(call, layer->weight, f, 1), load(r.inverse + f));
-                Vec bias = load_parameter(call, layer->bias, f, 0), mean = load(r.mean + f);
-                for (Index at = start * step + f, end = least(start + BLOCK, r.rows) * step; at < end; at += step) {
-                    prefetch(x, at + BLOCK * step);
-                    prefetch(y, at + BLOCK * step);
-                    store(y + at, larger(lowest, mad(sub(load(x + at), mean), scale, bias)));
-                }
-            }
+        WITH_ACTIVATION(write_output, call, layer, r);
     }
 }
 
-/* Undo the ReLU, and sum dy and dy (x - mean). */
-static void sum_gradients(const Layer layer, const Range r) {
-    const float *x = values_of(&layer.x, r.first), *y = values_of(&layer.y, r.first);
-    float *dy = gradient_of(&layer.y, r.first);
+/* The gradient before the ReLU. Computing y again from u is faster than reading it. */
+INLINE Vec undo_activation(Activation activation, const Affine *map, Vec u, Vec dy) {
+    Vec z = mad(u, map->a, map->bias);
+    if (activation == RELU6) dy = ceiling_gradient(z, dy);
+    return activation == NO_RELU ? dy : relu_gradient(z, dy);
+}
+
+/* Sum dy and dy u. */
+INLINE void sum_gradients(Activation activation, const Call *call, const Layer *layer, const Range r) {
+    const float *x = values_of(&layer->x, r.first), *dy = gradient_of(&layer->y, r.first);
     for (Index start = 0; start < r.rows; start += BLOCK)
-        FOR_VECTORS (f, layer.x.channels) {
-            Vec mean = load(r.mean + f), sum = zero(), product = zero();
-            for (Index at = start * r.step + f, end = least(start + BLOCK, r.rows) * r.step; at < end; at += r.step) {
+        FOR_VECTORS (f, layer->x.channels) {
+            const Affine map = load_affine(call, layer, &r, f);
+            Vec sum = zero(), product = zero();
+            FOR_BLOCK (at, r, start, f) {
                 prefetch(x, at + BLOCK * r.step);
                 prefetch(dy, at + BLOCK * r.step);
-                Vec g = load(dy + at);
-                if (layer.has_relu) {
-                    prefetch(y, at + BLOCK * r.step);
-                    g = relu_gradient(load(y + at), g);
-                    store(dy + at, g);
-                }
+                Vec u = sub(load(x + at), map.mean), g = undo_activation(activation, &map, u, load(dy + at));
                 sum = add(sum, g);
-                product = add(product, mul(g, sub(load(x + at), mean)));
+                product = add(product, mul(g, u));
             }
             float sums[LANES], products[LANES];
             store(sums, sum);
@@ -141,32 +180,37 @@ static void sum_gradients(const Layer layer, const Range r) {
         }
 }
 
-/* dx = a dy + b (x - mean) + c */
-static void write_input_gradient(const Call *call, const Layer *layer, const Range r) {
-    Index channels = layer->x.channels;
-    FOR_VECTORS (f, channels) store(r.a + f, mul(load_parameter(call, layer->weight, f, 1), load(r.inverse + f)));
-    double size = (double)(r.rows * r.group);
-    for (Index f = 0; f < channels && !uses_running_statistics(call, layer); f += r.group) {
+/* b and c */
+static void find_coefficients(const Call *call, const Layer *layer, const Range *r) {
+    if (uses_running_statistics(call, layer)) return;
+    const float *weight = layer->weight ? call->weights + layer->weight->offset : NULL;
+    double size = (double)(r->rows * r->group);
+    for (Index f = 0; f < layer->x.channels; f += r->group) {
         double sum = 0, product = 0;
-        FOR (i, r.group) {
-            sum += r.a[f + i] * r.sums[f + i];
-            product += r.a[f + i] * r.products[f + i];
+        for (Index i = f; i < f + r->group; i++) {
+            float a = weight ? weight[i] * r->inverse[i] : r->inverse[i];
+            sum += a * r->sums[i];
+            product += a * r->products[i];
         }
-        FOR (i, r.group) {
-            r.b[f + i] = (float)(-product / size * r.inverse[f] * r.inverse[f]);
-            r.c[f + i] = (float)(-sum / size);
+        for (Index i = f; i < f + r->group; i++) {
+            r->b[i] = (float)(-product / size * r->inverse[f] * r->inverse[f]);
+            r->c[i] = (float)(-sum / size);
         }
     }
+}
+
+INLINE void write_input_gradient(Activation activation, const Call *call, const Layer *layer, const Range r) {
     const float *x = values_of(&layer->x, r.first), *dy = gradient_of(&layer->y, r.first);
     float *dx = gradient_of(&layer->x, r.first);
     for (Index start = 0; start < r.rows; start += BLOCK)
-        FOR_VECTORS (f, channels) {
-            Vec a = load(r.a + f), b = load(r.b + f), c = load(r.c + f), mean = load(r.mean + f);
-            for (Index at = start * r.step + f, end = least(start + BLOCK, r.rows) * r.step; at < end; at += r.step) {
+        FOR_VECTORS (f, layer->x.channels) {
+            const Affine map = load_affine(call, layer, &r, f);
+            Vec b = load(r.b + f), c = load(r.c + f);
+            FOR_BLOCK (at, r, start, f) {
                 prefetch(x, at + BLOCK * r.step);
                 prefetch(dy, at + BLOCK * r.step);
-                prefetch(dx, at + BLOCK * r.step);
-                store(dx + at, mad(a, load(dy + at), mad(b, sub(load(x + at), mean), c)));
+                Vec u = sub(load(x + at), map.mean), g = undo_activation(activation, &map, u, load(dy + at));
+                store(dx + at, mad(map.a, g, mad(b, u, c)));
             }
         }
 }
@@ -174,7 +218,7 @@ static void write_input_gradient(const Call *call, const Layer *layer, const Ran
 void norm_backward(const Call *call, const Layer *layer) {
     Index pixel = layer->x.pixel;
     bool is_per_example = call->mode == PER_EXAMPLE;
-    float *dweight = call->scratch + 7 * pixel, *dbias = dweight + pixel;
+    float *dweight = call->scratch + DWEIGHT * pixel, *dbias = call->scratch + DBIAS * pixel;
     for (Index first = 0; first < call->batch;) {
         Range r = open_range(call, layer, layer->groups ? first : 0);
         if (is_per_example) {
@@ -183,8 +227,11 @@ void norm_backward(const Call *call, const Layer *layer) {
             r.rows = count_pixels(&layer->x);
         }
         if (is_per_example || first == 0) clear(dweight, 2 * pixel);
-        sum_gradients(*layer, r);
-        if (layer->x.gradient) write_input_gradient(call, layer, r);
+        WITH_ACTIVATION(sum_gradients, call, layer, r);
+        if (layer->x.gradient) {
+            find_coefficients(call, layer, &r);
+            WITH_ACTIVATION(write_input_gradient, call, layer, r);
+        }
         FOR (f, layer->x.channels) {
             dweight[f] += (float)(r.products[f] * r.inverse[f]);
             dbias[f] += (float)r.sums[f];

@@ -1,4 +1,7 @@
-/* The log-softmax and the cross-entropy, with their own exp and log, because those of C libraries differ. */
+/* The softmax p = exp(x) / sum(exp(x)) of x [batch][class], its logarithm, and the cross-entropy -log p[label].
+ *
+ * All gradients follow from d log p[i] / d x[j] = (i == j) - p[j]. exp and log are our own, because those of C
+ * libraries differ. */
 #include "network.h"
 
 static const double LN2 = 0.6931471805599453;
@@ -40,6 +43,24 @@ static double exponentiate(const float *z, Index classes, float *powers, float *
     return sum;
 }
 
+void softmax_forward(const Call *call, const Layer *layer) {
+    FOR (n, call->batch) {
+        float *y = values_of(&layer->y, n), top;
+        double factor = 1 / exponentiate(values_of(&layer->x, n), layer->x.channels, y, &top);
+        FOR (c, layer->x.channels) y[c] = (float)(y[c] * factor);
+    }
+}
+
+/* dx = y (dy - sum(dy y)) */
+void softmax_backward(const Call *call, const Layer *layer) {
+    FOR (n, call->batch) {
+        const float *y = values_of(&layer->y, n), *dy = gradient_of(&layer->y, n);
+        double sum = 0;
+        FOR (c, layer->x.channels) sum += (double)dy[c] * y[c];
+        FOR (c, layer->x.channels) gradient_of(&layer->x, n)[c] = (float)(y[c] * (dy[c] - sum));
+    }
+}
+
 void log_softmax_forward(const Call *call, const Layer *layer) {
     FOR (n, call->batch) {
         const float *x = values_of(&layer->x, n);
@@ -49,6 +70,7 @@ void log_softmax_forward(const Call *call, const Layer *layer) {
     }
 }
 
+/* dx = dy - exp(y) sum(dy) */
 void log_softmax_backward(const Call *call, const Layer *layer) {
     FOR (n, call->batch) {
         const float *y = values_of(&layer->y, n), *dy = gradient_of(&layer->y, n);
@@ -58,7 +80,8 @@ void log_softmax_backward(const Call *call, const Layer *layer) {
     }
 }
 
-/* Return the sum of the examples' losses times `loss_scale`, and write its gradient. */
+/* Return the sum of the examples' losses times `loss_scale`, and write its gradient, (p - one_hot(label)) `loss_scale`.
+ */
 double cross_entropy(const Call *call, const Tensor *logits) {
     const Examples *examples = &call->examples;
     double loss = 0;
