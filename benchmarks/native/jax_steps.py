@@ -26,7 +26,9 @@ def _run_layer(layer: ops.Layer, weights: dict[int, Any], key: Any, x: Any, othe
             return x @ weights[id(op.weight)] + weights.get(id(op.bias), 0)
         case ops.Convolution():
             padding, axes = [(side, side) for side in op.padding], ("NHWC", "HWIO", "NHWC")
-            z = lax.conv_general_dilated(x, weights[id(op.weight)], op.stride, padding, dimension_numbers=axes)
+            z = lax.conv_general_dilated(
+                x, weights[id(op.weight)], op.stride, padding, dimension_numbers=axes, feature_group_count=op.groups
+            )
             return z + weights.get(id(op.bias), 0)
         case ops.Pool():
             # These networks' windows do not overlap, and this form has a faster gradient than `reduce_window`.
@@ -44,6 +46,10 @@ def _run_layer(layer: ops.Layer, weights: dict[int, Any], key: Any, x: Any, othe
             return getattr(jax.nn, op.name)(x)
         case ops.Add():
             return x + other
+        case ops.ScaleChannels():
+            return x * other
+        case ops.Concatenate():
+            return jnp.concatenate([x, other], -1)
         case ops.Subsample():
             return x[:, :: op.stride[0], :: op.stride[1]]
         case ops.PadChannels():

@@ -1,4 +1,4 @@
-"""The models, data and scenarios of the native kernel's benchmark."""
+"""The data and scenarios of the native kernel's benchmark."""
 
 from __future__ import annotations
 
@@ -7,42 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional
-
-
-class OddChain(nn.Module):
-    """A user's chain in which no size fills whole vectors."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.a, self.b, self.c = nn.Conv2d(3, 13, 5, padding=1), nn.Conv2d(13, 27, (3, 4)), nn.Conv2d(27, 35, 3, 2, 1)
-        self.hidden, self.output = nn.Linear(35 * 6 * 7, 75), nn.Linear(75, 10)
-
-    def forward(self, x: Tensor) -> Tensor:
-        x = functional.max_pool2d(self.a(x).relu(), 2)
-        x = self.c(self.b(x).tanh()).relu()
-        return self.output(self.hidden(x.view(x.size(0), -1)).relu())
-
-
-class OddResidual(nn.Module):
-    """A user's residual network in which no size fills whole vectors."""
-
-    def __init__(self) -> None:
-        super().__init__()
-
-        def convolve(before: int, after: int, size: int = 3, stride: int = 1) -> nn.Module:
-            return nn.Sequential(nn.Conv2d(before, after, size, stride, size // 2, bias=False), nn.BatchNorm2d(after))
-
-        self.stem, self.shortcut = convolve(3, 19), convolve(19, 37, 1, 2)
-        self.first = nn.Sequential(convolve(19, 19), nn.ReLU(), convolve(19, 19))
-        self.second = nn.Sequential(convolve(19, 37, stride=2), nn.ReLU(), convolve(37, 37))
-        self.output = nn.Linear(37, 10)
-
-    def forward(self, x: Tensor) -> Tensor:
-        x = self.stem(x).relu()
-        x = (x + self.first(x)).relu()
-        return self.output((self.shortcut(x) + self.second(x)).relu().mean((2, 3)))
 
 
 @dataclass(frozen=True)
@@ -80,6 +46,7 @@ class Workload:
         } | self.sections
 
 
+MODELS = "benchmarks.native.models:"
 COLOR, GRAY, ODD = (3, 32, 32), (1, 28, 28), (3, 29, 35)
 CNN, MLP = {"name": "cnn", "channels": [32, 64]}, {"name": "mlp", "hidden": [200, 200]}
 FEDAU = {"local_steps": 5, "batch_size": 16, "augment": ["crop_mean", "flip"], "drop_last": True, "carry_batches": True}
@@ -105,9 +72,14 @@ WORKLOADS = {
     "resnet20": Workload("`resnet20`", {"name": "resnet20"}, COLOR, MOMENTUM, 4, 96, 1, 8),
     "mlp10": Workload("MLP, batches of 10", MLP, GRAY, {"batch_size": 10}, 20, 600, 10, 10_000),
     "mlp32": Workload("MLP, batches of 32", MLP, GRAY, MOMENTUM, 20, 600, 10, 10_000),
-    "chain": Workload("A chain with odd sizes", {"name": f"{__name__}:OddChain"}, ODD, MOMENTUM, 10, 150, 5, 300),
+    "chain": Workload("A chain with odd sizes", {"name": MODELS + "OddChain"}, ODD, MOMENTUM, 10, 150, 5, 300),
     "residual": Workload(
-        "A residual network with odd sizes", {"name": f"{__name__}:OddResidual"}, ODD, MOMENTUM, 4, 150, 2, 100,
+        "A residual network with odd sizes", {"name": MODELS + "OddResidual"}, ODD, MOMENTUM, 4, 150, 2, 100,
+    ),
+    "mobilenet": Workload("MobileNetV2", {"name": MODELS + "mobilenet_v2"}, COLOR, MOMENTUM, 4, 96, 1, 16),
+    "densenet": Workload("DenseNet-BC with 40 layers", {"name": MODELS + "densenet"}, COLOR, MOMENTUM, 4, 96, 1, 16),
+    "senet": Workload(
+        "ResNet-20 with squeeze-and-excitation", {"name": MODELS + "se_resnet20"}, COLOR, MOMENTUM, 4, 96, 1, 16,
     ),
 }
 # fmt: on
