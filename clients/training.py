@@ -26,9 +26,7 @@ from fedsim.clients.kernels.data_loading import (
     may_apply_random_transforms,
 )
 from fedsim.clients.kernels.factory import KernelFactory
-from fedsim.clients.kernels.kernel_selection import (
-    count_clients_fitting_in_memory,
-)
+from fedsim.clients.kernels.kernel_selection import count_clients_fitting_in_memory
 from fedsim.clients.kernels.lanes.batching import ClientsToLanesSplitter
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
 from fedsim.clients.kernels.quadratic import QuadraticKernel
@@ -146,10 +144,6 @@ class Trainer:
             move_module_to_device(module, self._device)
         if work.gradient_checkpointing:
             enable_gradient_checkpointing(module)
-        self._full_batch_trainer: Trainer | None = None
-        self._one_batch_trainer: Trainer | None = None
-        self._examples: ExampleSource | None = None
-        self._fisher_module: torch.nn.Module | None = None
         self._loaded: FlatVectorModule | None = None
         self._module_buffers: ModuleBuffers | None = None
         if config.is_custom_module or custom_work is not None:
@@ -168,10 +162,8 @@ class Trainer:
         )
         if custom_work is not None and self._loaded is not None:
             self.kernel_choice = factory.choose_custom(custom_work.describe())
-            training = custom_work.open(self._loaded, data, work, seed)
-            self._kernel: Kernel = UserTrainingCodeKernel(
-                training, factory.create_hook_runner(data, work, self._device)
-            )
+            runner = factory.create_hook_runner(data, work, self._device)
+            self._kernel: Kernel = UserTrainingCodeKernel(custom_work.open(self._loaded, data, work, seed), runner)
         else:
             self.kernel_choice = factory.choose()
             self._kernel = factory.build(self.kernel_choice, data, work)
@@ -192,11 +184,7 @@ class Trainer:
         """
 
     def create_module(self, *numbers: int) -> torch.nn.Module:
-        """Build a new `nn.Module` with initial weights.
-
-        `numbers` are extra integers for the seed, such as a client ID. They let gossip clients start from different
-        weights.
-        """
+        """Build a new `nn.Module`. `numbers` are mixed into the seed, so that gossip clients can start differently."""
         shape, fields = self._data.input_shape, find_input_fields(self._data)
         return build_model(self._config, shape, self._outputs, self._seed, *numbers, tokens=self._tokens, fields=fields)
 
@@ -229,17 +217,12 @@ class Trainer:
 
     def describe(self) -> str:
         """Return how clients train, in one line for the log and the summary."""
-        clients = "one client" if self.kernel_choice.lane_size == 1 else f"up to {self.kernel_choice.lane_size} clients"
-        return (
-            f"{self.kernel_choice.kernel}, trains {clients} at a time on {self._device} ({self.kernel_choice.reason})"
-        )
+        choice = self.kernel_choice
+        clients = "one client" if choice.lane_size == 1 else f"up to {choice.lane_size} clients"
+        return f"{choice.kernel}, trains {clients} at a time on {self._device} ({choice.reason})"
 
     def create_initial_model(self, *numbers: int) -> Parameters:
-        """Return the initial model as a flat vector.
-
-        `numbers` are extra integers for the seed, such as a client ID. They let gossip clients start from different
-        weights.
-        """
+        """Return the initial model as a flat vector. `numbers` are those of `create_module`."""
         initial = None if self._initial_values is None else self._initial_values[: self.layout.size]
         drawn = self._config.create_initial_parameters(self.layout, self._seed, *numbers, module_values=initial)
         if self._initial_values is None:
@@ -252,31 +235,22 @@ class Trainer:
         return self._initial_values.copy() if drawn is None else np.concatenate([drawn, buffers])
 
     def build_full_model(self, params: Parameters) -> Parameters:
-        """Expand the server's flat model `params` with any layers that personalization keeps on the clients.
-
-        Without personalization, the result is `params` itself.
-        """
+        """Expand the server's flat model with the layers that personalization keeps on the clients, if any."""
         return params
 
     def build_client_models(self, params: Parameters, clients: Ids) -> tuple[Parameters, npt.NDArray[np.bool_]]:
         """Return each client's model with its private layers, and a mask of the clients with personalization state.
 
-        `params` is the server's model, or one row per client. Without personalization, every client simply gets
-        `params`.
+        `params` is the server's model, or one row per client.
         """
-        return np.broadcast_to(params, (len(clients), self.layout.num_param_and_buffer_elements)), np.zeros(
-            len(clients), bool
-        )
+        models = np.broadcast_to(params, (len(clients), self.layout.num_param_and_buffer_elements))
+        return models, np.zeros(len(clients), bool)
 
     def personalize(self, models: Parameters, clients: Ids, round: int, states: Mapping[int, bytes]) -> Parameters:
-        """Return each client's model as personalized by the user's custom training code.
-
-        If no such code defines a `personalize` method, `models` is returned unchanged.
-        """
-        kernel = self._kernel
-        return (
-            kernel.personalize(models, clients, round, states) if isinstance(kernel, UserTrainingCodeKernel) else models
-        )
+        """Return each client's model after the `personalize` method of the user's training code, if it has one."""
+        if isinstance(self._kernel, UserTrainingCodeKernel):
+            return self._kernel.personalize(models, clients, round, states)
+        return models
 
     @property
     def personal_tensor_names(self) -> tuple[str, ...]:
@@ -304,10 +278,7 @@ class Trainer:
         return {name: arrays[id(tensor)] for name, tensor in tensors.items() if id(tensor) in arrays}
 
     def to_state_dict(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
-        """Convert a flat model vector to a `state_dict` of NumPy arrays.
-
-        The scenario key `model.save` decides whether frozen tensors are included.
-        """
+        """Convert a flat model to a `state_dict` of arrays. `model.save` decides whether it has frozen tensors."""
         if self._loaded is None:  # A built-in model has no other tensors.
             return dict(self.layout.split_into_views(params))
         self._loaded.load(params)
@@ -352,14 +323,16 @@ class Trainer:
 
         `round` seeds the module's random draws, such as dropout masks.
         """
-        return np.concatenate([-lane.deltas for lane in self._take_full_batch_step(params, clients, round)])
+        return np.concatenate([-lane.deltas for lane in self._full_batch_trainer.train_lanes(params, clients, round)])
 
     def compute_losses(self, params: Parameters, clients: Ids, batch_round: int | None = None) -> Vector:
         """Return each client's mean loss in eval mode, over all its examples or a batch drawn for `batch_round`."""
         if not self._config.is_custom_module:  # Built-in models behave the same in train and eval mode.
-            take_step = self._take_full_batch_step if batch_round is None else self._take_one_batch_step
+            trainer = self._full_batch_trainer if batch_round is None else self._one_batch_trainer
             # Copy, because the next lane overwrites this lane's arrays.
-            return np.concatenate([lane.losses.copy() for lane in take_step(params, clients, batch_round or 1)])
+            return np.concatenate(
+                [lane.losses.copy() for lane in trainer.train_lanes(params, clients, batch_round or 1)]
+            )
         assert self._loaded is not None, "a custom module is always loaded"
         self._loaded.load(params)
         module, losses = self._loaded.module, np.zeros(len(clients))
@@ -374,31 +347,27 @@ class Trainer:
                 losses[row] = self._loss.compute_batch_mean(module(x), y)
         return losses
 
-    def _read_all_examples(self, client: int) -> tuple[torch.Tensor, torch.Tensor]:
-        return self._read_examples(client, np.arange(self._counts[client]))
+    @cached_property
+    def _examples(self) -> ExampleSource:
+        return create_example_source(self._data, self._device)
 
     def _read_examples(self, client: int, positions: Ids) -> tuple[torch.Tensor, torch.Tensor]:
-        if self._examples is None:
-            self._examples = create_example_source(self._data, self._device)
         x, y = self._examples.gather_examples(np.array([client]), positions[None])
         return x[0], y[0]
 
-    def _take_full_batch_step(self, params: Parameters, clients: Ids, round: int) -> Iterator[LaneResult]:
-        """Take one full-batch step with learning rate 1 for each client, whose update is then its negative gradient."""
-        if self._full_batch_trainer is None:
-            examples, decay = max(1, int(self._counts.max(initial=1))), self.work.weight_decay
-            work = LocalTrainingConfig(local_epochs=1, batch_size=examples, lr=1.0, weight_decay=decay)
-            if self.work.memory_saving_option is not None:  # All examples at once would not fit.
-                size, recompute = self.work.batch_size, self.work.gradient_checkpointing
-                work = replace(work, batch_size=size, accumulate=-(-examples // size), gradient_checkpointing=recompute)
-            self._full_batch_trainer = self._create_plain_trainer(work)
-        return self._full_batch_trainer.train_lanes(params, clients, round)
+    @cached_property
+    def _full_batch_trainer(self) -> Trainer:
+        """Takes one full-batch step with learning rate 1, so that a client's update is its negative gradient."""
+        examples, decay = max(1, int(self._counts.max(initial=1))), self.work.weight_decay
+        work = LocalTrainingConfig(local_epochs=1, batch_size=examples, lr=1.0, weight_decay=decay)
+        if self.work.memory_saving_option is not None:  # All examples at once would not fit.
+            size, recompute = self.work.batch_size, self.work.gradient_checkpointing
+            work = replace(work, batch_size=size, accumulate=-(-examples // size), gradient_checkpointing=recompute)
+        return self._create_plain_trainer(work)
 
-    def _take_one_batch_step(self, params: Parameters, clients: Ids, round: int) -> Iterator[LaneResult]:
-        if self._one_batch_trainer is None:
-            work = LocalTrainingConfig(local_steps=1, batch_size=self.work.batch_size, lr=1.0)
-            self._one_batch_trainer = self._create_plain_trainer(work)
-        return self._one_batch_trainer.train_lanes(params, clients, round)
+    @cached_property
+    def _one_batch_trainer(self) -> Trainer:
+        return self._create_plain_trainer(LocalTrainingConfig(local_steps=1, batch_size=self.work.batch_size, lr=1.0))
 
     def _create_plain_trainer(self, work: LocalTrainingConfig) -> Trainer:
         tuned = self.kernel_choice.kernel in TUNED_KERNELS
@@ -410,6 +379,12 @@ class Trainer:
         data = replace(self._data, noise=0.0) if isinstance(self._data, QuadraticData) else self._data
         return Trainer(self._config, work, data, self._seed, str(self._device), self._loss)
 
+    @cached_property
+    def _fisher_module(self) -> torch.nn.Module:
+        module = self.create_module().eval()
+        share_frozen_parameters(module, self._device)
+        return module.to(self._device)
+
     def compute_fisher(
         self, params: Parameters, deltas: Parameters, clients: Ids, personal: Parameters | None = None
     ) -> npt.NDArray[np.float32]:
@@ -419,13 +394,9 @@ class Trainer:
         """
         if isinstance(self._data, QuadraticData):
             return np.repeat(self._data.curvature[clients, None], self.layout.size, axis=1).astype(np.float32)
-        if self._fisher_module is None:
-            self._fisher_module = self.create_module().eval()
-            share_frozen_parameters(self._fisher_module, self._device)
-            self._fisher_module.to(self._device)
         fisher = np.zeros(deltas.shape, np.float32, like=deltas)
         for row in np.flatnonzero(self._counts[clients]):
-            x, _ = self._read_all_examples(clients[row])
+            x, _ = self._read_examples(clients[row], np.arange(self._counts[clients[row]]))
             local = copy_to_tensor(params[: self.layout.size] + deltas[row], self._device)
             parts = torch.split(local, list(self.layout.sizes))
             shapes = zip(self.layout.names, parts, self.layout.shapes, strict=True)
@@ -546,10 +517,7 @@ class Trainer:
             raise
 
     def _join_parameters_and_buffers(self, starts: Parameters, buffers: npt.NDArray[np.float32]) -> Parameters:
-        """Return one flat model per client: its starting parameters from `starts`, followed by its own `buffers`.
-
-        One of the two arguments may be a single vector that applies to all clients.
-        """
+        """Return one flat model per client. One of the two arguments may be a single vector for all clients."""
         params = starts[..., : self.layout.size]
         count = len(params) if params.ndim > 1 else len(buffers)
         parts = (params, self.layout.size), (buffers, buffers.shape[-1])
@@ -564,10 +532,7 @@ class Trainer:
         adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
         custom_inputs: CustomTrainingInputs | None = None,
     ) -> LaneResult:
-        """Train one group of clients for a round, and return their updates before clipping.
-
-        `params` is the flat starting model of all clients, or has one row per client.
-        """
+        """Train one lane, and return its updates before clipping. `params` is as in `train_lanes`."""
         if paused := self._config.find_paused_tensors(self.layout, round):
             adjustments = replace(adjustments, frozen=adjustments.frozen | paused)
         if isinstance(self._kernel, UserTrainingCodeKernel):
@@ -575,9 +540,8 @@ class Trainer:
         if self._module_buffers is None or self.kernel_choice.updates_buffers:
             return self._kernel.train(params, clients, round, optimizer_state, adjustments)
         rows = np.broadcast_to(params[..., self.layout.size :], (len(clients), self._module_buffers.size))
-        self._module_buffers.load(
-            copy_to_tensor(rows[0], self._device)
-        )  # Constant buffers are the same for all clients.
+        # Constant buffers are the same for all clients.
+        self._module_buffers.load(copy_to_tensor(rows[0], self._device))
         result = self._kernel.train(params[..., : self.layout.size], clients, round, optimizer_state, adjustments)
         return replace(result, buffers=rows)
 

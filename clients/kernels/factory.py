@@ -19,14 +19,8 @@ from fedsim.clients.kernels.convnets.convolution import (
     OptimizedConvSequentialKernel,
 )
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult, check_custom_model
-from fedsim.clients.kernels.data_loading import (
-    create_example_source,
-)
-from fedsim.clients.kernels.kernel_selection import (
-    KernelChoice,
-    choose_convolution_kernel,
-    choose_kernel,
-)
+from fedsim.clients.kernels.data_loading import create_example_source
+from fedsim.clients.kernels.kernel_selection import KernelChoice, choose_convolution_kernel, choose_kernel
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
 from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper
 from fedsim.clients.kernels.lanes.stateful import StatefulLaneKernel, StatefulLaneModel, StatefulStepper
@@ -39,12 +33,7 @@ from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
 from fedsim.clients.kernels.tracing.table import UnsupportedError
-from fedsim.core import (
-    ClientData,
-    Layout,
-    LocalTrainingConfig,
-    TargetSpec,
-)
+from fedsim.core import ClientData, Layout, LocalTrainingConfig, TargetSpec
 from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.modules import random_generators
@@ -55,6 +44,8 @@ from fedsim.task import Loss
 
 TRIAL_EXAMPLES = 4
 """The number of examples on which a custom model or loss is tested before training."""
+_BUILT_IN = CustomModelCheckResult("vmap")
+"""What holds without a test for a built-in model and loss."""
 
 
 @dataclass
@@ -103,10 +94,8 @@ class KernelFactory:
             sample = self._read_trial_batch()
             outputs = loss.count_output_units(targets)
             self.module_check = check_custom_model(config, module, *sample, loss, outputs, rules=self.work.rules)
-        device = str(self.device)
-        choice = choose_kernel(
-            config, self.work, module, shape, device, loss, tokens=tokens, module_check=self.module_check
-        )
+        device, check = str(self.device), self.module_check
+        choice = choose_kernel(config, self.work, module, shape, device, loss, tokens=tokens, module_check=check)
         if selection.prefers_native(self.work, module, to_lanes=not choice.is_sequential):
             try:
                 return self._choose_native(sample, tokens=tokens)
@@ -120,12 +109,12 @@ class KernelFactory:
         is_standard = isinstance(config, NormalizedNetwork) and not loss.is_custom
         if is_standard and self.device.type == "cpu" and self.work.rules.extended_convnets:
             return choice
-        if self.device.type == "cuda" and self.module_check is not None and self.module_check.is_stateful:
+        if self.device.type == "cuda" and check is not None and check.is_stateful:
             choice = choose_stateful_lanes(choice, config, self.work, module, loss, *sample)
         return self._create_check(*sample).verify_kernel_or_choose_slower(choice)
 
     def _choose_native(self, sample: tuple[torch.Tensor, torch.Tensor] | None, *, tokens: bool) -> KernelChoice:
-        module, loss, check = self.module, self.loss, self.module_check
+        module, loss = self.module, self.loss
         if self.device.type != "cpu":
             raise UnsupportedError(f"it runs on a CPU, and the device is {self.device}")
         if tokens:
@@ -133,7 +122,7 @@ class KernelFactory:
         if self.config.training_kernel_name in ("quadratic", "sequential"):
             raise UnsupportedError(f"the library has no layers for the model {self.config.name}")
         y = None if sample is None else sample[1]
-        needs_two = check is not None and bool(check.running_stats_layers)
+        needs_two = bool((self.module_check or _BUILT_IN).running_stats_layers)
         plan = selection.plan_training(self.work, module, self.data.input_shape, loss, y, needs_two_examples=needs_two)
         self.library_problem = library.find_library_problem()
         if self.library_problem is not None:
@@ -165,13 +154,9 @@ class KernelFactory:
         runner = self.create_hook_runner(data, work, self.device)
         if choice.native is not None:
             return NativeKernel(choice.native, runner, self.module_buffers)
-        module, module_check = self.module, self.module_check
+        module, check = self.module, self.module_check or _BUILT_IN
         common = (self.layout, data, work, self.seed, self.device)
-        norm_layers, unused = (
-            ((), frozenset[int]())
-            if module_check is None
-            else (module_check.running_stats_layers, module_check.unused_parameters)
-        )
+        norm_layers = check.running_stats_layers
         if choice.layers is not None:
             model = StatefulLaneModel(module, self.loss, choice.layers, needs_two_examples=bool(norm_layers))
             lanes = LaneKernel(StatefulStepper(model), *common)
@@ -179,45 +164,34 @@ class KernelFactory:
             return StatefulLaneKernel(model, lanes, sequential, self.module_buffers, choice.min_batched_clients)
         if choice.chain is not None and not choice.is_sequential:
             return LaneKernel(ConvnetTrainingStepper(choice.chain), *common, runner)
+        options: dict[str, Any] = {"module_buffers": self.module_buffers, "running_stats_layers": norm_layers}
+        options["is_custom"] = check is not _BUILT_IN
         if choice.chain is not None:
-            return ConvolutionKernel(
-                choice.chain,
-                module,
-                self.loss,
-                *common,
-                module_buffers=self.module_buffers,
-                is_custom=module_check is not None,
-                running_stats_layers=norm_layers,
-                hook_runner=runner,
-            )
+            return ConvolutionKernel(choice.chain, module, self.loss, *common, **options, hook_runner=runner)
         if choice.is_sequential:
             kind = SequentialKernel if choice.tuning is None else partial(OptimizedConvSequentialKernel, choice.tuning)
-            options: dict[str, Any] = {
-                "module_buffers": self.module_buffers,
-                "is_custom": module_check is not None,
-                "running_stats_layers": norm_layers,
-                "uses_backward": choice.uses_backward,
-            }
+            options["uses_backward"] = choice.uses_backward
             whole = kind(module, self.loss, *common, **options, hook_runner=runner)
             if self.features is None:
                 return whole
             return CachedFeaturesKernel(self.features, whole, self.loss, *common, **options)
-        if choice.kernel == "dense" and module_check is not None and module_check.dense_stepper is not None:
-            return LaneKernel(module_check.dense_stepper, *common, runner)
+        if choice.kernel == "dense" and check.dense_stepper is not None:
+            return LaneKernel(check.dense_stepper, *common, runner)
         if choice.kernel == "stack":
-            loss = None if module_check is None else module_check.stack_loss
-            return LaneKernel(MlpTrainingStepper(self.layout, loss or self.loss), *common, runner)
-        stepper = VmapTrainingStepper(module.to(self.device), self.loss, unused, choice.min_batched_clients)
+            return LaneKernel(MlpTrainingStepper(self.layout, check.stack_loss or self.loss), *common, runner)
+        stepper = VmapTrainingStepper(
+            module.to(self.device), self.loss, check.unused_parameters, choice.min_batched_clients
+        )
         return LaneKernel(stepper, *common, runner)
 
     def create_hook_runner(self, data: ClientData, work: LocalTrainingConfig, device: torch.device) -> StepHookRunner:
         """Return what a kernel needs to run step hooks."""
         if isinstance(data, QuadraticData):
             return QuadraticHookRunner(self.module, QuadraticLoss(), self.layout, data, work, self.seed, device)
-        check = self.module_check
+        check = self.module_check or _BUILT_IN
         return StepHookRunner(
             *(self.module, self.loss, self.layout, data, work, self.seed, device),
-            is_custom=check is not None,
-            can_vmap=work.memory_saving_option is None and (check is None or check.kernel != "sequential"),
-            unused=frozenset() if check is None else check.unused_parameters,
+            is_custom=check is not _BUILT_IN,
+            can_vmap=work.memory_saving_option is None and check.kernel != "sequential",
+            unused=check.unused_parameters,
         )

@@ -98,7 +98,7 @@ def test_bfloat16_equals_a_plain_autocast_loop():
     trainer, module = experiment.trainer, Blocks()
     start = trainer.create_initial_model()
     nn.utils.vector_to_parameters(torch.tensor(start), module.parameters())
-    x, y = trainer._read_all_examples(0)
+    x, y = trainer._read_examples(0, np.arange(trainer._counts[0]))
     for _ in range(2):
         with torch.autocast("cpu", dtype=torch.bfloat16):
             output = module(x)
