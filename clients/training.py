@@ -319,10 +319,7 @@ class Trainer:
         return self.work.get_lr(round)
 
     def compute_full_gradients(self, params: Parameters, clients: Ids, round: int) -> npt.NDArray[np.float32]:
-        """Return the gradient of each client's loss over all its examples, with one row per client.
-
-        `round` seeds the module's random draws, such as dropout masks.
-        """
+        """Return each client's gradient over all its examples. `round` seeds random draws, such as dropout masks."""
         return np.concatenate([-lane.deltas for lane in self._full_batch_trainer.train_lanes(params, clients, round)])
 
     def compute_losses(self, params: Parameters, clients: Ids, batch_round: int | None = None) -> Vector:

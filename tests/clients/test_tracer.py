@@ -13,6 +13,7 @@ from fedsim.clients.kernels.tracing import table as ops
 from fedsim.clients.kernels.tracing.tracer import trace_table
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
+from fedsim.core.numeric_rules import RULES_BY_FORMAT
 from fedsim.models.cnn import Cnn
 from fedsim.models.lenet import LeNet
 from fedsim.models.mlp import Mlp
@@ -225,6 +226,26 @@ def test_a_changed_layer_is_named(change):
     change(net.first)
     with pytest.raises(ops.UnsupportedError, match="first"):
         trace_table(net, SHAPE)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        lambda net, x: functional.conv2d(torch.cat([x, x], 1), net.same.weight, groups=2),
+        lambda net, x: functional.relu6(x),
+        lambda net, x: x.sigmoid(),
+        lambda net, x: x.flatten(1).softmax(1),
+        lambda net, x: x * x.mean((2, 3), True),
+        lambda net, x: x.squeeze(),
+        lambda net, x: nn.ReLU()(x),
+        lambda net, x: x if x.ndim == 4 else x[None],
+        lambda net, x: {"logits": x, "other": x.tanh()},
+    ],
+)
+def test_a_stored_run_gets_nothing_that_its_release_refused(body):
+    trace_table(Net(body), SHAPE)
+    with pytest.raises(ops.UnsupportedError):
+        trace_table(Net(body), SHAPE, rules=RULES_BY_FORMAT[4])
 
 
 def test_a_global_hook_is_refused():
