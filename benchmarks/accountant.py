@@ -19,7 +19,6 @@ import numpy as np
 
 from benchmarks.report import publish, table
 from fedsim.engine.experiment import build_experiment
-from fedsim.engine.round.privacy import PrivacyAccount
 from fedsim.privacy.accountant import compute_rdp
 from fedsim.scenario import from_dict
 
@@ -51,13 +50,13 @@ def measure(folder: Path, clients: int, rounds: int, options: dict[str, object])
     compute_rdp.cache_clear()
     start = time.process_time()
     experiment = build_experiment(from_dict(scenario))
-    account = PrivacyAccount(experiment)
-    account.restore(None, 0)
+    ledger = experiment.privacy_ledger
+    spending = ledger.start()
     for cohort in map(experiment.process.cohort, range(1, rounds + 1)):
-        account.add_round(cohort, cohort)
-        account.compute_metrics()
+        spending = ledger.add_round(spending, cohort, cohort)
+        epsilons = ledger.compute_epsilons(spending)
     seconds = time.process_time() - start
-    epsilons, trainings = account.build_vectors()["dp_epsilon"], account.state["trainings"]
+    trainings = spending["trainings"]
     excess = []
     for client in np.flatnonzero(trainings)[:SAMPLE]:
         rate, noise = min(1.0, BATCH_SIZE / sizes[client]), experiment.scenario.privacy.get_noise(client)

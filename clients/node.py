@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import islice
 from pathlib import Path
 from time import perf_counter
@@ -17,35 +17,27 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.client_evaluation import LAST_SEEN, build_fine_tuning_config, evaluate_client_models
 from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.device_arrays import CPU, TrainingDevice
 from fedsim.clients.evaluation import Evaluator
-from fedsim.clients.hooks.local_buffers import add_read_only_buffers
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.lanes.batching import Lane, LazyLaneTrainingResults
 from fedsim.clients.lane_orders import TrainedLanes
 from fedsim.clients.memory import Memory
-from fedsim.clients.personal.prediction import create_predictor
-from fedsim.clients.personal.state import PERSONAL_STATE
-from fedsim.clients.personal.trainer import PersonalTrainer
 from fedsim.clients.storage_formats import Rows
-from fedsim.clients.store import OWN_BUFFERS, ClientStore
+from fedsim.clients.store import ClientStore
 from fedsim.clients.training import Trainer
 from fedsim.clients.trial import TrialLanes
-from fedsim.clients.update_random_projection import RandomProjection
 from fedsim.clients.update_validation import ClientTrainingOutcome, FaultInjector, UpdateValidatingTrainer
 from fedsim.core import ClientHooks, ClientSetup, Reply, Task
 from fedsim.core.aggregation_requests import DELTA, Vector
-from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
-from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.contracts import Ids
 from fedsim.core.messages import TRIAL_ROWS
-from fedsim.core.personalization import PersonalMethod
 from fedsim.core.row_blocks import RowBlocks
 from fedsim.pipeline import run_clients
 from fedsim.pipeline.hook_list import DeclaredHook, HookList
-from fedsim.pipeline.runner import ClientHookRunner, read_with_initial_value
-from fedsim.pipeline.sums import ROWS_PER_READ, RunningSums
+from fedsim.pipeline.runner import ClientHookRunner
+from fedsim.pipeline.sums import RunningSums
 
 Deliver = Callable[[LaneResult, Mapping[str, Rows]], None]
 
@@ -85,6 +77,8 @@ class Node:
 
     keeps_optimizer_state = False
     """Whether the clients keep `LaneResult.optimizer_state` for their next round."""
+    model_store: str | None = None
+    """The name of the stored vector that holds each client's model, if there is no server model."""
 
     def __init__(
         self,
@@ -113,6 +107,12 @@ class Node:
     def stored_update_memory(self) -> Memory | None:
         """The clients' last updates, or None if they are not stored."""
         return self.store.memories.get(DELTA)
+
+    @property
+    def evaluator(self) -> Evaluator:
+        """The evaluator of this process."""
+        assert self._evaluator is not None, "evaluation needs a node that was created with an evaluator"
+        return self._evaluator()
 
     def train(self, task: Task) -> Reply:
         """Train the task's clients, and return the requested sums."""
@@ -202,130 +202,6 @@ class Node:
         for _ in self.begin_task(task).delivery.train_without_update_checks(np.array([client])):
             continue
 
-    def project_updates_for_probe(
-        self,
-        params: Parameters,
-        clients: Ids,
-        round: int,
-        sketch: RandomProjection,
-        order: ClientInstructions = NO_INSTRUCTIONS,
-    ) -> tuple[Vector, Vector]:
-        """Return random projections of the update that each client would train in `round`, and of its stored update.
-
-        A missing stored update counts as zero. The clients' state does not change.
-        """
-        delivery = self.begin_task(Task(round, params, clients, {}, instructions=order)).delivery
-        sketch = sketch.to_device(self.device)
-        fresh, stale = np.zeros((len(clients), sketch.width)), np.zeros((len(clients), sketch.width))
-        first = 0
-        for lane in delivery.train_without_update_checks(clients):
-            fresh[first : first + len(lane.clients)] = sketch.apply(lane.deltas)
-            first += len(lane.clients)
-        if DELTA in self.store:
-            for first in range(0, len(clients), ROWS_PER_READ):
-                positions, rows = self.store.read(DELTA, clients[first : first + ROWS_PER_READ])
-                stale[first + positions] = sketch.apply(rows)
-        return fresh, stale
-
-    def project_updates(self, params: Parameters, clients: Ids, round: int, sketch: RandomProjection) -> Vector:
-        """Return a random projection of each client's update in `round`, or NaN if it fails. Nothing is stored."""
-        projections, sketch = np.full((len(clients), sketch.width), np.nan), sketch.to_device(self.device)
-        self.store.begin_round(round)
-        # A drift correction would hide the differences between the clients, and faults belong to real rounds.
-        delivery = self.prepare(Task(round, params, clients, {}), self.hooks.without_strategy()).delivery
-        delivery.faults = None
-        for lane in delivery.iterate_valid_lanes():
-            projections[clients.searchsorted(lane.clients)] = sketch.apply(lane.deltas)
-        return projections
-
-    def build_client_models(self, params: Parameters, clients: Ids, round: int) -> tuple[Rows, npt.NDArray[np.bool_]]:
-        """Return each client's own model after `round`, and which clients have state for it. Do not modify them.
-
-        `params` is the server's model, or one row per client. A client's buffers and private parameters are added.
-        """
-        store, size = self.store, self.trainer.layout.size
-        store.commit_or_roll_back(round)
-        if params.ndim == 1:
-            params = self.device.move_array_or_reuse_copy("model", params)
-        params = self.device.move_array(params)
-        seen = np.zeros(len(clients), bool)
-        if OWN_BUFFERS in store:
-            own = read_with_initial_value(store, OWN_BUFFERS, clients, self.hooks.state[OWN_BUFFERS])
-            shared = np.broadcast_to(params[..., :size], (len(clients), size))
-            params = np.concatenate([shared, add_read_only_buffers(own, params[..., size:])], axis=1)
-            seen = store.has_stored(OWN_BUFFERS, clients)
-        models, has_state = self.trainer.build_client_models(params, clients)
-        if store.states is not None:
-            models = self.trainer.personalize(models, clients, round, store.states.current)
-            seen |= self._have_custom_state(clients)
-        return models, seen | has_state
-
-    def _have_custom_state(self, clients: Ids) -> npt.NDArray[np.bool_]:
-        states = {} if self.store.states is None else self.store.states.current
-        return np.array([bool(states.get(client)) for client in clients.tolist()], bool)
-
-    def evaluate_clients(
-        self,
-        params: Parameters,
-        clients: Ids,
-        round: int,
-        personal: bool,
-        epochs: int,
-        lr: float | None,
-        *shared: Any,
-    ) -> Vector:
-        """Evaluate each client's own model on its own examples after `round`. Nothing is stored.
-
-        `shared` has the server's arrays for `PersonalMethod.predict`, each after its name.
-
-        Returns
-        -------
-        An array (3, clients), with NaN for values that are not evaluated.
-
-        - Row 0 is 1 for the clients that have personal state, and otherwise 0.
-        - If `personal` is set, row 1 is the metric of the personalized model after `epochs` epochs of fine-tuning.
-          Its rate is `lr`, or that of the round if `lr` is None.
-        - If `evaluate.last_seen` is set, row 2 is the metric of the model that the client trained last.
-        """
-        assert self._evaluator is not None, "evaluation needs a node that was created with an evaluator"
-        store, scores = self.store, np.full((3, len(clients)), np.nan)
-        store.commit_or_roll_back(round)
-        scores[0] = self._have_custom_state(clients)
-
-        def get_current(group: Ids) -> Rows:
-            models, scores[0, clients.searchsorted(group)] = self.build_client_models(params, group, round)
-            return models
-
-        def get_last_seen(group: Ids) -> Rows:
-            return self.build_client_models(store.read(LAST_SEEN, group)[1], group, round)[0]
-
-        method = self.trainer.method if isinstance(self.trainer, PersonalTrainer) else PersonalMethod()
-        predict = create_predictor(method, dict(zip(shared[::2], shared[1::2], strict=True)))
-        evaluate = partial(evaluate_client_models, self._evaluator(), predict=predict)
-        if personal:
-            work = self.trainer.work
-            tuning = build_fine_tuning_config(work, epochs, lr) if epochs else method.get_fine_tuning(work)
-            scores[1] = evaluate(get_current, clients, tuning, round)
-        if LAST_SEEN in store:
-            stored = store.has_stored(LAST_SEEN, clients)
-            scores[2, stored] = evaluate(get_last_seen, clients[stored])
-        return scores
-
-    def find_personalized_clients(self, round: int) -> Ids:
-        """Return the sorted IDs of the clients that have a model of their own after `round`."""
-        store, ids = self.store, set()
-        store.commit_or_roll_back(round)
-        for name in {PERSONAL_STATE, OWN_BUFFERS}.intersection(store.memories):
-            ids |= {client for client, _ in store.memories[name].items()}
-        if store.states is not None and self.trainer.work.work.personalizes:
-            ids |= {*store.states.current}
-        return np.array(sorted(ids), np.int64)
-
-    def read_client_tensors(self, params: Parameters, clients: Ids, round: int, ranges: Ids) -> Rows:
-        """Return parts of each client's own model. Each row of `ranges` has the start and the end of one part."""
-        models, _ = self.build_client_models(params, clients, round)
-        return np.asarray(np.concatenate([models[:, first:end] for first, end in ranges.tolist()], axis=1))
-
     def run_command(
         self, action: str, values: Mapping[str, Any], arrays: Mapping[str, Any], published: Mapping[int, Any]
     ) -> CommandResult:
@@ -346,18 +222,6 @@ class Node:
         """Copy this node under another index. Its clients must be stateless."""
         assert not self.store.memories, "a node whose clients store vectors cannot be duplicated"
         return Node(index, self.trainer, None, self.faults, self.timeout_s, self.hooks, self.device)
-
-    def compute_client_losses(self, models: Parameters, clients: Ids) -> Vector:
-        """Return the mean loss of each model on each client's examples, as an array (clients, models)."""
-        if PERSONAL_STATE in self.store:
-            # This runs between two rounds, when the writes of the last round are still pending.
-            self.store.memories[PERSONAL_STATE].commit()
-        return np.stack([self.trainer.compute_losses(params, clients) for params in models], axis=1)
-
-    def measure_losses(self, params: Parameters, clients: Ids, round: int, one_batch: bool) -> Vector:
-        """Return each client's mean loss before `round`, over all its examples or over one batch."""
-        self.discard_round(round)
-        return self.trainer.compute_losses(params, clients, round if one_batch else None)
 
     def discard_round(self, round: int) -> None:
         """Return the clients to their state before `round`."""

@@ -7,13 +7,21 @@ j is added to bucket b(j) with sign s(j). The projection S is linear, costs O(d)
 from __future__ import annotations
 
 from copy import copy
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients.device_arrays import TrainingDevice
-from fedsim.core.contracts import Vector
+from fedsim.core import Task
+from fedsim.core.aggregation_requests import DELTA
+from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
+from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.rng import derive_rng_key, draw_random_bits
+from fedsim.pipeline.sums import ROWS_PER_READ
+
+if TYPE_CHECKING:
+    from fedsim.clients.node import Node
 
 MAX_UNPROJECTED_SIZE = 8192
 """Vectors up to this length are not projected."""
@@ -53,3 +61,41 @@ class RandomProjection:
         for index, row in enumerate(rows):
             sketched[index] = np.bincount(self._bucket, weights=self._sign * row, minlength=self.width)
         return sketched
+
+
+def project_updates_for_probe(
+    node: Node,
+    params: Parameters,
+    clients: Ids,
+    round: int,
+    sketch: RandomProjection,
+    order: ClientInstructions = NO_INSTRUCTIONS,
+) -> tuple[Vector, Vector]:
+    """Return random projections of the update that each client would train in `round`, and of its stored update.
+
+    A missing stored update counts as zero. The clients' state does not change.
+    """
+    delivery = node.begin_task(Task(round, params, clients, {}, instructions=order)).delivery
+    sketch = sketch.to_device(node.device)
+    fresh, stale = np.zeros((len(clients), sketch.width)), np.zeros((len(clients), sketch.width))
+    first = 0
+    for lane in delivery.train_without_update_checks(clients):
+        fresh[first : first + len(lane.clients)] = sketch.apply(lane.deltas)
+        first += len(lane.clients)
+    if DELTA in node.store:
+        for first in range(0, len(clients), ROWS_PER_READ):
+            positions, rows = node.store.read(DELTA, clients[first : first + ROWS_PER_READ])
+            stale[first + positions] = sketch.apply(rows)
+    return fresh, stale
+
+
+def project_updates(node: Node, params: Parameters, clients: Ids, round: int, sketch: RandomProjection) -> Vector:
+    """Return a random projection of each client's update in `round`, or NaN if it fails. Nothing is stored."""
+    projections, sketch = np.full((len(clients), sketch.width), np.nan), sketch.to_device(node.device)
+    node.store.begin_round(round)
+    # A drift correction would hide the differences between the clients, and faults belong to real rounds.
+    delivery = node.prepare(Task(round, params, clients, {}), node.hooks.without_strategy()).delivery
+    delivery.faults = None
+    for lane in delivery.iterate_valid_lanes():
+        projections[clients.searchsorted(lane.clients)] = sketch.apply(lane.deltas)
+    return projections

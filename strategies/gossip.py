@@ -109,7 +109,7 @@ def merge(
 def _average(row: ModelAveragingInputs, xbar: Vector) -> None:
     if row.is_one_model:
         # The other models have weight 0, and 0 * inf would be NaN.
-        xbar[:] = row.models[row.weights.argmax()]
+        xbar[:] = row.models[int(row.weights.argmax())]
     else:
         np.einsum("i,ij->j", row.weights, np.array(row.models, np.float64), out=xbar)  # sum_j m_ij x_j
     if row.own_and_copy is not None:

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
 from fedsim.clients.gossip.messages import ModelsSentToNeighbors
 from fedsim.clients.gossip.state import (
@@ -29,6 +28,7 @@ from fedsim.clients.gossip.state import (
 )
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.node import CommandResult, Node, PreparedTrainingTask
+from fedsim.clients.personal.own_models import build_client_models
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import find_full_model_trainer
 from fedsim.clients.storage_formats import Rows
@@ -57,6 +57,8 @@ OWN_MODELS: Parameters = np.zeros(0, np.float32)
 
 class GossipNode(Node):
     """A node whose clients have their own models. The other arguments are those of `Node`."""
+
+    model_store = MODEL
 
     def __init__(self, settings: GossipSettings, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -245,16 +247,6 @@ class GossipNode(Node):
             "vanished": merged.vanished.sum(axis=0).tolist(),
         }
 
-    def build_client_models(self, params: Parameters, clients: Ids, round: int) -> tuple[Rows, npt.NDArray[np.bool_]]:
-        if not len(params):
-            self.store.commit_or_roll_back(round)
-            params = self.store.read(MODEL, clients)[1]
-        # Every client has state from the start, so that does not show whether it has trained.
-        return super().build_client_models(params, clients, round)[0], np.zeros(len(clients), bool)
-
-    def find_personalized_clients(self, round: int) -> Ids:
-        return self.clients
-
     def read_models(self, round: int, clients: Ids) -> Models:
         """Return the clients' whole models after `round`, with their private tensors."""
         self.store.commit_or_roll_back(round)
@@ -276,8 +268,7 @@ class GossipNode(Node):
 
         `totals` holds each node's `sum_models`. Node 0 also scores the mean model.
         """
-        assert self._evaluator is not None, "evaluation needs a node that was created with an evaluator"
-        evaluator = self._evaluator()
+        evaluator = self.evaluator
         mean = np.zeros_like(totals[0])
         for _, total in sorted(totals.items()):
             mean += total
@@ -293,7 +284,7 @@ class GossipNode(Node):
         scores = [
             evaluator.evaluate(model)
             for clients in _split_for_reading(sampled)
-            for model in np.array(self.build_client_models(OWN_MODELS, clients, round)[0])
+            for model in np.array(build_client_models(self, OWN_MODELS, clients, round)[0])
         ]
         report: dict[str, Any] = {"distance": distance}
         arrays = {name: np.array([score[name] for score in scores]) for name in (scores[0] if scores else ())}

@@ -300,18 +300,32 @@ def decode_node_command(content: RecordDict) -> tuple[str, dict[str, Any], dict[
 
 
 def encode_remote_call_values(action: str, values: Sequence[Any]) -> RecordDict:
-    """Encode the arguments or results of a remote call as a Flower record. Each is an array or a JSON value.
+    """Encode the arguments or results of a remote call. Each is an array, a dict of arrays, or another JSON value.
 
-    >>> decode_remote_call_values(encode_remote_call_values("read", [3, np.array([[1, 2]])]))
-    [3, array([[1, 2]])]
+    >>> decode_remote_call_values(encode_remote_call_values("read", [3, np.array([[1, 2]]), {"a": np.ones(1)}]))
+    [3, array([[1, 2]]), {'a': array([1.])}]
     """
-    arrays = {str(index): value for index, value in enumerate(values) if isinstance(value, np.ndarray)}
-    plain = [value.shape if isinstance(value, np.ndarray) else value for value in values]
+    arrays = {}
+
+    def set_aside(key: str, value: Any) -> Any:
+        if isinstance(value, Mapping):
+            return {name: set_aside(f"{key}.{name}", part) for name, part in value.items()}
+        if isinstance(value, np.ndarray):
+            arrays[key] = value
+            return value.shape
+        return value
+
+    plain = [set_aside(str(index), value) for index, value in enumerate(values)]
     return encode_node_command(action, {"values": plain}, **arrays)
 
 
 def decode_remote_call_values(content: RecordDict) -> list[Any]:
     """Read the arguments or results of a remote call from a Flower record; inverts `encode_remote_call_values`."""
     _, fields, arrays = decode_node_command(content)
-    values = enumerate(fields["values"])
-    return [arrays[str(index)].reshape(value) if str(index) in arrays else value for index, value in values]
+
+    def put_back(key: str, value: Any) -> Any:
+        if isinstance(value, dict):
+            return {name: put_back(f"{key}.{name}", part) for name, part in value.items()}
+        return arrays[key].reshape(value) if key in arrays else value
+
+    return [put_back(str(index), value) for index, value in enumerate(fields["values"])]

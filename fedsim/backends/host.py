@@ -27,6 +27,7 @@ from fedsim.clients.kernels.lanes.batching import MultiLaneTrainer
 from fedsim.clients.node import Node, PreparedTrainingTask, collect_lanes_to_train_together, finish_training_tasks
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import PersonalTrainer, create_trainer
+from fedsim.clients.queries import call_node
 from fedsim.clients.storage_formats import Rows
 from fedsim.clients.store import ClientStateLayout, ClientStore
 from fedsim.clients.training import Trainer
@@ -35,7 +36,6 @@ from fedsim.core import ClientData, ClientHooks, LocalTrainingConfig, PersonalMe
 from fedsim.core.aggregation_requests import BUFFERS, DELTA, Vector
 from fedsim.core.client_hooks import STEP_METHODS, overrides
 from fedsim.pipeline.hook_list import HookList
-from fedsim.system.remote_checkpoint_folder import call_node_with_remote_checkpoint
 from fedsim.task import LearningTask
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
@@ -254,11 +254,7 @@ class Host:
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on each node that has `arguments`, and return the results by node."""
-        return {
-            i: call_node_with_remote_checkpoint(node, method, arguments[i])
-            for i, node in self.nodes.items()
-            if i in arguments
-        }
+        return {i: call_node(node, method, arguments[i]) for i, node in self.nodes.items() if i in arguments}
 
 
 def _attach_store(trainer: Trainer, store: ClientStore) -> Trainer:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, Self
 
@@ -153,6 +153,12 @@ class ServerStrategy(Strategy):
     def list_models(self, state: ServerState) -> tuple[tuple[Parameters, Ids | None], ...]:
         """Return the server's models, each with the ids of the clients that use it; None stands for all clients."""
         return ((state.params, None),)
+
+    def export_models(
+        self, state: ServerState, name_tensors: Callable[[Parameters], dict[str, Any]]
+    ) -> tuple[dict[str, Any], Parameters]:
+        """Return the arrays of params.npz, and the parameters that the run's checksum covers."""
+        return name_tensors(state.params), state.params
 
     def list_means_of_stored_client_vectors(
         self, state: ServerState, round: int

@@ -146,6 +146,19 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
         )
         return self.state
 
+    def export_models(
+        self, state: ServerState, name_tensors: Callable[[Parameters], dict[str, Any]]
+    ) -> tuple[dict[str, Any], Parameters]:
+        """Add each cluster's model, and the cluster of each client, to the mean model."""
+        arrays, models = name_tensors(state.params), self.list_models(state)
+        if len(models) == 1:
+            return arrays, state.params
+        cluster_of = np.zeros(self.population.num_clients, np.int64)
+        for number, (model, members) in enumerate(models):
+            arrays |= {f"cluster.{number}.{name}": tensor for name, tensor in name_tensors(model).items()}
+            cluster_of[members] = number
+        return arrays | {"cluster": cluster_of}, np.stack([model for model, _ in models])
+
     def list_models(self, state: ServerState) -> tuple[tuple[Parameters, Ids | None], ...]:
         """Return each cluster's model with the ids of its clients. If there is only one cluster, the ids are None."""
         clusters: ClusterState = state.rule

@@ -21,7 +21,8 @@ from fedsim.backends.flower_records import decode_node_command, encode_node_comm
 from fedsim.backends.grid import cast_replies_to_flower_messages
 from fedsim.core import ClusterLostError, Cohort, EnvironmentInfo, Failure, Reply, rng
 from fedsim.core.contracts import Ids, Vector
-from fedsim.strategies.gossip import Gossip, GossipExchangeResult, GossipState
+from fedsim.strategies.gossip import Gossip, GossipState
+from fedsim.strategies.peers.exchange import GossipExchangeResult
 
 MERGE_MESSAGE_TYPE = f"{MessageType.TRAIN}.merge"
 EVALUATE_MESSAGE_TYPE = f"{MessageType.EVALUATE}.judge"

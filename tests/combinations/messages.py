@@ -18,7 +18,7 @@ from fedsim.core.aggregation_requests import (
     LinearSum,
 )
 from fedsim.core.client_hooks import OWN_MODEL_OFFSET, combine_masks
-from fedsim.engine.round import server_loop
+from fedsim.engine.round import robustness
 from fedsim.engine.round.loop import RoundLoop
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.factors import mask_parameters_frozen_in_round
@@ -167,7 +167,7 @@ def observe_messages(scenario):
         (RunningClients, "ask_losses", observer.see_losses),
         (RunningClients, "ask_norms", observer.see_norms),
         (VirtualClock, "simulate_client_reply_times", observer.see_clock),
-        (server_loop, "add_common_row", observer.see_trial),
+        (robustness, "add_common_row", observer.see_trial),
         (RoundLoop, "restore", observer.see_start),
         (RoundLoop, "record_round", observer.see_round),
         *((request, "add_client_batch", observer.see_sum) for request in (LinearSum, Dot, ClientRows, ClientDots)),

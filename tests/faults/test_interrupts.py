@@ -88,12 +88,10 @@ def test_host_lost_after_last_round_still_gives_final_models(tmp_path: Path, mon
 
 def test_evaluation_is_reported_after_interrupted_wait() -> None:
     under_way, report = Mock(), Mock()
-    under_way.result.side_effect = [Stopped(signal.SIGINT), ({"test_loss": 1.0}, 0.1)]
-    loop = Mock(
-        _evaluations=[(4, under_way, {})], latest_results={"final": {}}, report_evaluation=report, signals=StopSignals()
-    )
+    under_way.result.side_effect = [Stopped(signal.SIGINT), "evaluation"]
+    loop = Mock(_evaluations=[(4, under_way, {})], report_evaluation=report, signals=StopSignals())
     with pytest.raises(Stopped):
         ServerLoop.report_background_evaluations(loop, wait=True)
     ServerLoop.report_background_evaluations(loop, wait=True)
-    report.assert_called_once_with(4, {"test_loss": 1.0}, 0.1)
+    report.assert_called_once_with(4, "evaluation", {})
     assert not loop._evaluations

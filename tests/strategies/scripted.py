@@ -14,6 +14,7 @@ from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.kernel_selection import KernelChoice
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
+from fedsim.clients.queries import call_node
 from fedsim.core import ClientHooks, Cohort, Layout, LocalTrainingConfig, Population, Rule
 from fedsim.server.base import RoundResult
 from fedsim.server.strategy import RuleStrategy
@@ -100,7 +101,7 @@ class ScriptedGrid(NodeGrid):
         return self.order(list(super().pull_messages(message_ids)))
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        return {node: getattr(self.nodes[node], method)(*given) for node, given in arguments.items()}
+        return {node: call_node(self.nodes[node], method, given) for node, given in arguments.items()}
 
     def describe_backend_settings(self) -> dict[str, Any]:
         return {}

@@ -19,24 +19,16 @@ from fedsim.backends import flower_arrays, flower_records
 from fedsim.backends.host import Host
 from fedsim.backends.host_checks import NativeLibraryError, describe_hardware, require_library
 from fedsim.clients.node import Node
+from fedsim.clients.queries import QUERIES, call_node
 from fedsim.core.config.input_files import HashedInputFile
-from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder, call_node_with_remote_checkpoint
+from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder
 
 NODE_RECORD = "node"
 TIMING_RECORD = "timing"
 PARTITION_QUERY = "where"
 NO_PARTITION = -1
-QUERY_METHODS = (
-    "sum_stored_vectors",
-    "read_stored_columns",
-    "get_lane_size",
-    "find_personalized_clients",
-    "read_client_tensors",
-    "evaluate_clients",
-    "measure_losses",
-    "discard_round",
-)
-"""The methods of a node that the server may call. Each argument and the result is an array or a JSON value."""
+QUERY_METHODS = ("sum_stored_vectors", "read_stored_columns", "get_lane_size", "discard_round", *QUERIES)
+"""What the server may ask a node, besides checkpoints."""
 
 
 class NodeClientApp(ClientApp):
@@ -120,7 +112,7 @@ def _call_node_method(node: Node, action: str, values: list[Any]) -> RecordDict:
     )
     if action not in QUERY_METHODS and values[0] is not None:
         values[0] = RemoteCheckpointFolder(values[0]) if "://" in values[0] else Path(values[0])
-    return flower_records.encode_remote_call_values(action, [call_node_with_remote_checkpoint(node, action, values)])
+    return flower_records.encode_remote_call_values(action, [call_node(node, action, values)])
 
 
 class CachedHostFactory:

@@ -46,19 +46,19 @@ class PersonalEvaluation:
         if not (per_client.has_personal_models or per_client.evaluates_last_trained or may_warn):
             return None
         clients, count = per_client.evaluator.clients, self.grid.num_nodes
-        table = np.full((3, len(clients)), np.nan)
+        scores = PersonalScores(np.zeros(len(clients), bool), *np.full((2, len(clients)), np.nan))
         # Remote calls carry only plain values, so the nodes rebuild the settings of fine-tuning.
         tuning = per_client.evaluator.fine_tuning
         lr = tuning.lr if tuning is not None and tuning.has_constant_lr and not tuning.has_per_step_lr else None
-        settings: tuple[Any, ...] = round, per_client.has_personal_models, self.experiment.scenario.personal_epochs, lr
-        settings += self._list_shared_arrays(server, round)
+        epochs = self.experiment.scenario.personal_epochs
+        settings = round, per_client.has_personal_models, epochs, lr, self._get_shared_arrays(server, round)
         for params, members in models:
             uses = np.ones(len(clients), bool) if members is None else np.isin(clients, members)
             positions = {node: np.flatnonzero(uses & (clients % count == node)) for node in range(count)}
             calls = {node: (params, clients[indices], *settings) for node, indices in positions.items() if len(indices)}
-            for node, rows in self.grid.call_nodes("evaluate_clients", calls).items():
-                table[:, positions[node]] = rows
-        scores = PersonalScores(table[0] == 1, table[1], table[2])
+            for node, answer in self.grid.call_nodes("evaluate_clients", calls).items():
+                for name, values in answer.items():
+                    getattr(scores, name)[positions[node]] = values
         if may_warn and scores.has_state.any():
             self._warned = True
             log.warning(
@@ -68,14 +68,13 @@ class PersonalEvaluation:
             )
         return scores
 
-    def _list_shared_arrays(self, server: ServerState | None, round: int) -> tuple[Any, ...]:
-        """Return what a personalization method's own rule would send next, each array after its name."""
+    def _get_shared_arrays(self, server: ServerState | None, round: int) -> dict[str, Any]:
+        """Return what a personalization method's own rule would send next."""
         method = self.experiment.scenario.personal
         if server is None or method is None or not method.has_own_rule:
-            return ()
+            return {}
         cohort = Cohort(round + 1, np.zeros(0, np.int64))
-        shared = self.experiment.rule.build_instructions(server.rule, cohort).to_float32().shared
-        return tuple(item for pair in shared.items() for item in pair)
+        return dict(self.experiment.rule.build_instructions(server.rule, cohort).to_float32().shared)
 
     def warn_about_missing_test_examples(self) -> None:
         """Warn if clients are scored on their training examples, or are left out for lack of test examples."""

@@ -24,10 +24,10 @@ from fedsim.core.contracts import Ids, Parameters
 from fedsim.engine.experiment.personal_evaluation import PersonalEvaluation
 from fedsim.engine.gossip.metrics import build_node_vectors, compute_evaluation_metrics, compute_gossip_metrics
 from fedsim.engine.gossip.traffic import MOMENT_BYTES, MessageCounts, MessageSizes, compute_round_seconds, count_bytes
-from fedsim.engine.round.loop import CompletedRound, RoundLoop
+from fedsim.engine.round.loop import CompletedRound, Evaluation, RoundLoop
 from fedsim.engine.round.plugin_metrics import PluginMetrics
-from fedsim.engine.round.unchanged_model import find_gossip_pause
 from fedsim.metrics.events import Notice
+from fedsim.participation.simulator import RoundAttendance
 from fedsim.server.gossip import GossipRoundResult, GossipStrategy, decode_replies
 from fedsim.strategies.gossip import GossipState
 from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix, compute_spectral_gap
@@ -86,10 +86,9 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
 
     @cached_property
     def _plugin_metrics(self) -> PluginMetrics:
-        return PluginMetrics(self.csv, ())
+        return PluginMetrics(self.csv, (), lambda: self.latest_results)
 
     def create_initial_progress(self) -> GossipProgress:
-        """Return the state of a gossip run before round 1."""
         count = self._settings.num_clients
         return GossipProgress(
             0,
@@ -100,11 +99,9 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         )
 
     def restore_strategy_state(self, progress: GossipProgress) -> None:
-        """Give the gossip strategy its saved state: the undelivered messages and when each client trains next."""
         self.strategy.state = progress.gossip
 
     def choose_participants(self, round: int) -> Sequence[Message]:
-        """Choose the available clients that train in this round, and build the messages for their nodes."""
         return list(self.strategy.configure_train(round, ArrayRecord(), ConfigRecord(), self.grid))
 
     def step(self, round: int, replies: CollectedReplies) -> CompletedRound[GossipRoundResult]:
@@ -125,17 +122,13 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         }
         return CompletedRound(self.environment.compute_round_attendance(round), outcome, host_seconds)
 
-    def list_started_clients(self, completed: CompletedRound[GossipRoundResult]) -> npt.NDArray[np.int64]:
+    def list_started_clients(self, attendance: RoundAttendance, outcome: GossipRoundResult) -> Ids:
         """Leave out the available clients that were not due to train."""
-        late = np.setdiff1d(completed.attendance.scheduled, completed.attendance.participants)
-        return np.union1d(completed.outcome.invited.clients, late)
+        return np.union1d(outcome.invited.clients, np.setdiff1d(attendance.scheduled, attendance.participants))
 
-    def find_pause_cause(self, outcome: GossipRoundResult) -> str | None:
-        """Judge by the round's training and messages, because the models stay with the hosts."""
-        return find_gossip_pause(self.experiment, outcome)
-
-    def update_state_after_round(self, round: int, completed: CompletedRound[GossipRoundResult]) -> dict[str, float]:
-        """Update the state of the gossip run after a round, and return the round's metrics."""
+    def advance(
+        self, round: int, completed: CompletedRound[GossipRoundResult]
+    ) -> tuple[GossipProgress, dict[str, float]]:
         assert self.strategy.state is not None
         before, outcome, attendance = self.progress, completed.outcome, completed.attendance
         exchange, trained = outcome.exchange, outcome.cohort.clients
@@ -146,23 +139,21 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
             last_seen = before.last_seen.copy()
             last_seen[trained] = round
         window = (*before.window[1:], exchange.rows)
-        self._progress = GossipProgress(
-            round, self.strategy.state, window, before.virtual_s + seconds, messages, last_seen
-        )
+        progress = GossipProgress(round, self.strategy.state, window, before.virtual_s + seconds, messages, last_seen)
         values = compute_gossip_metrics(outcome, attendance, self._tensors, float(sent.sum()), float(received.sum()))
         if attendance.arrivals is not None:
-            values["virtual_s"] = self.progress.virtual_s
+            values["virtual_s"] = progress.virtual_s
         if values.get("num_degenerate"):
             text = "variance correction was skipped for averages with zero variance (such as the mean of A and -A)"
             self.emit(Notice(run=self.run_id, round=round, kind="degenerate", text=text))
-        return {**values, **self.compute_round_timings(completed.host_seconds)}
+        return progress, values
 
     def is_model_finite(self) -> bool:
         """Return whether the mean of all clients' models was free of NaN and infinity at the latest evaluation."""
         return self.mean_is_finite
 
-    def evaluate(self, round: int) -> None:
-        """Evaluate the clients' own models and the mean of all models on the workers, and report the metrics."""
+    def evaluate(self, round: int) -> Evaluation:
+        """Evaluate the clients' own models and the mean of all models on the workers."""
         start = perf_counter()
         strategy, experiment, count = self.strategy, self.experiment, self._settings.num_clients
         per_client = experiment.client_evaluation
@@ -187,7 +178,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
             statistics, scores = per_client.evaluate([(mean, None)], round, None, self.progress.last_seen, own)
             values |= statistics
             vectors |= scores.to_named_arrays()
-        self.report_evaluation(round, values, perf_counter() - start, vectors)
+        return Evaluation(values, perf_counter() - start, vectors)
 
     def _run_evaluation_hooks(self, round: int, mean: Parameters) -> dict[str, float]:
         experiment = self.experiment
@@ -201,14 +192,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         return list(self.grid.send_and_receive(list(messages)))
 
     def collect_final_models(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
-        """Fetch the final models of all clients of a gossip run from the workers.
-
-        Returns
-        -------
-        arrays : the content of the result file params.npz. It has each tensor of the mean model, and an array named
-            "nodes" with all clients' models.
-        models : all clients' models, one per row. The run's summary reports their checksum as `params_sha256`.
-        """
+        """Return the mean model's tensors with the array "nodes" of all clients' models, and that array alone."""
         trainer, weights, num_nodes = self.experiment.trainer, self._settings.mean_weights, self.grid.num_nodes
         nodes = np.empty((len(weights), trainer.segments.full_layout.num_param_and_buffer_elements), np.float32)
         calls = {node: (self.progress.round, np.arange(node, len(weights), num_nodes)) for node in range(num_nodes)}

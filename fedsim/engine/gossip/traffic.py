@@ -19,7 +19,7 @@ import numpy as np
 from fedsim.core.contracts import Ids, Vector
 from fedsim.graphs.graph import Graph
 from fedsim.participation.simulator import ParticipationSimulator, RoundAttendance
-from fedsim.strategies.gossip import GossipExchangeResult
+from fedsim.strategies.peers.exchange import GossipExchangeResult
 
 MOMENT_BYTES = 16
 """The mean and the variance of one tensor."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 
 from fedsim.core.errors import FedsimError, ScenarioError
+from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
 from fedsim.plugins.errors import wrap_user_error
 
 Callback = Callable[..., Any]
@@ -16,14 +17,15 @@ Callback = Callable[..., Any]
 
 
 @dataclass
-class Callbacks:
+class Callbacks(RoundFeature):
     """Calls the user's callbacks with the metrics of each round, and records whether one asked to stop the run.
 
     Each callback receives one dict with the metrics of the round and those of the latest evaluation. The key
     `evaluated` gives the round of that evaluation.
     """
 
-    # If the model is evaluated in a round, these are called after that round's checkpoint has been saved.
+    awaits_evaluations = True
+
     functions: Sequence[Callback] = ()
     stop_reason: str | None = None
     pending_metrics: dict[int, dict[str, float]] = field(default_factory=dict)
@@ -43,35 +45,32 @@ class Callbacks:
     def __bool__(self) -> bool:
         return bool(self.functions)
 
-    def enqueue_metrics(self, round: int, metrics: Mapping[str, float]) -> None:
-        """Queue a round's metrics for the callbacks, unless the round is repeated after a rollback to a checkpoint."""
-        if self.functions and round > self.last_reported_round:
-            self.pending_metrics[round] = {name: float(value) for name, value in metrics.items()}
+    def restore(self, state: RunState[Any]) -> None:
+        self.pending_metrics.clear()
 
-    def store_latest_evaluation_metrics(self, round: int, metrics: Mapping[str, float]) -> None:
-        """Keep the metrics of the latest model evaluation, to pass them to the user's callback functions.
-
-        The evaluation of the initial model is passed to them as round 0.
-        """
-        self.latest_evaluation = {"evaluated": float(round)} | {name: float(value) for name, value in metrics.items()}
-        if round == 0:
-            self.enqueue_metrics(round, {})
-
-    def call_callbacks_and_defer_errors(self) -> None:
-        """Call the user's callback functions with the queued round metrics, and postpone any error.
-
-        If a callback fails, its error is stored, and the next call of `dispatch` raises it.
-        """
+    def after_step(self, record: RoundRecord) -> None:
+        if record.number > self.last_reported_round:  # A rollback repeats rounds.
+            self.pending_metrics[record.number] = {name: float(value) for name, value in record.values.items()}
+        if record.is_evaluated:
+            return
+        # The last round is always evaluated, so we must know now whether a callback stops the run.
         try:
             self.dispatch()
         except FedsimError as error:
-            self.deferred_error = error
+            self.deferred_error = error  # It is raised after saving, so that the round is not lost.
+        record.is_evaluated = self.stop_reason is not None
+
+    def after_evaluation(self, round: int, values: dict[str, float]) -> None:
+        self.latest_evaluation = {"evaluated": float(round)} | {name: float(value) for name, value in values.items()}
+        if round == 0 and self.last_reported_round < 0:
+            self.pending_metrics[0] = {}
+
+    def between_rounds(self) -> tuple[str, str] | None:
+        self.dispatch()
+        return None if self.stop_reason is None else ("stopped", self.stop_reason)
 
     def dispatch(self) -> None:
-        """Call the user's callback functions with the metrics of each round that they have not received yet.
-
-        If a callback fails, raise PluginError with its file and line.
-        """
+        """Pass on the pending rounds. Raise PluginError, with the file and line, if a callback fails."""
         if self.deferred_error is not None:
             raise self.deferred_error
         while self.pending_metrics:

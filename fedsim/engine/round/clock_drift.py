@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass, field
 
+from fedsim.engine.round.feature import RoundFeature, RoundRecord
 from fedsim.scenario import Scenario
 from fedsim.scenario.checks.idle_settings import list_trace_clocks
 
@@ -20,7 +21,7 @@ SLOWEST, FASTEST = 1.25, 0.5
 
 
 @dataclass
-class ClockDrift:
+class ClockDrift(RoundFeature):
     """Compares the mean duration of the rounds that have participants with each trace's `round_s`."""
 
     traces: dict[str, float] = field(default_factory=dict)
@@ -36,19 +37,19 @@ class ClockDrift:
             return cls()
         return cls({".".join(path): round_s for path, round_s in list_trace_clocks(scenario)})
 
-    def add_round(self, round: int, virtual_s: float | None, *, is_empty: bool) -> None:
-        """Count a round that ended at `virtual_s`."""
+    def after_step(self, record: RoundRecord) -> None:
+        virtual_s = record.values.get("virtual_s")
         if not self.traces or virtual_s is None:
             return
-        start_s = 0.0 if round == 1 else self._now_s
+        start_s = 0.0 if record.number == 1 else self._now_s
         self._now_s = virtual_s
-        if start_s is not None and start_s <= virtual_s and not is_empty:
+        if start_s is not None and start_s <= virtual_s and len(record.outcome.cohort):
             self._busy_s += virtual_s - start_s
             self._rounds += 1
         if self._rounds >= MIN_ROUNDS:
-            self.compare()
+            self.finish()
 
-    def compare(self) -> None:
+    def finish(self) -> None:
         """Warn once about each trace that does not keep pace with the rounds so far."""
         if not self._rounds:
             return

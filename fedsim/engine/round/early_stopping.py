@@ -5,10 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from math import isnan, nan
+from typing import Any
 
 from fedsim.core.state_serialization import SAVED_AS
+from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
+from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.metrics.registry import higher_is_better
 from fedsim.scenario import EarlyStoppingConfig
+from fedsim.scenario.plugins import format_plugin_location
 
 
 @dataclass(frozen=True)
@@ -109,3 +113,55 @@ class EarlyStopping:
         if stop.max_bytes is not None and self.sent_bytes >= stop.max_bytes:
             return f"{self.sent_bytes:.0f} bytes have been sent, stop.max_bytes is {stop.max_bytes}"
         return None
+
+
+class StopConditions(RoundFeature):
+    """Ends a run that has diverged, or that meets a condition of `stop`."""
+
+    def __init__(self, loop: AnyRoundLoop) -> None:
+        self._loop = loop
+        self._stop = stop = loop.experiment.scenario.stop
+        self._checked_rounds = {round for round, _ in (stop and stop.worse_than) or ()}
+        self.awaits_evaluations = stop is not None and stop.metric is not None
+
+    def start(self, state: RunState[Any]) -> None:
+        state.early_stopping = EarlyStopping()
+
+    def after_step(self, record: RoundRecord) -> None:
+        state = self._loop.state
+        if record.is_finite != state.early_stopping.finite:
+            state.early_stopping = replace(state.early_stopping, finite=record.is_finite)
+        if self._stop is not None:
+            # Runs that began before release 0.6 count every evaluation.
+            is_changed = record.is_changed or self._loop.experiment.began_before_format(5)
+            state.early_stopping = state.early_stopping.add_round(self._stop, record.values, is_changed=is_changed)
+            # A run's last round is evaluated. `stop.worse_than` is checked after the evaluation.
+            is_last = state.early_stopping.find_stop_reason(self._stop) is not None
+            record.is_evaluated |= is_last or record.number in self._checked_rounds
+
+    def after_evaluation(self, round: int, values: dict[str, float]) -> None:
+        state = self._loop.state
+        # The last round's extra evaluation does not count, or an extended run could stop in another round than a run
+        # that was planned longer.
+        if round % self._loop.experiment.scenario.evaluate.every == 0 or round in self._checked_rounds:
+            state.early_stopping = state.early_stopping.observe_metrics(self._stop, values)
+        # Without a server, only an evaluation shows whether the models are finite.
+        if round and not self._loop.is_model_finite():
+            state.early_stopping = replace(state.early_stopping, finite=False)
+
+    def between_rounds(self) -> tuple[str, str] | None:
+        scenario, stopping, round = (
+            self._loop.experiment.scenario,
+            self._loop.state.early_stopping,
+            self._loop.last_round,
+        )
+        if not stopping.finite and scenario.on_divergence == "stop":
+            hint = format_plugin_location(scenario.strategy)
+            return "diverged", f"round {round}: the global model is no longer finite{hint}"
+        reason = stopping.find_stop_reason(self._stop, round)
+        return None if reason is None else ("stopped", reason)
+
+    def summarize(self) -> dict[str, Any]:
+        stop = self._stop if self._loop.status == "stopped" else None
+        gave_up = stop and self._loop.state.early_stopping.is_stopping_for_lack_of_progress(stop, self._loop.last_round)
+        return {"gave_up": True} if gave_up else {}

@@ -3,72 +3,69 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from fedsim.clients.update_validation import is_injected
 from fedsim.core import Failure
-from fedsim.core.contracts import Ids
-from fedsim.engine.experiment.components import Experiment
+from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
+from fedsim.engine.round.loop import AnyRoundLoop
+from fedsim.metrics.events import Notice
 from fedsim.metrics.tenths import by_tenth
-from fedsim.privacy.ledger import Spending
+from fedsim.privacy.ledger import Ledger, Spending
 
 
-class PrivacyAccount:
-    """What the clients have spent so far. Every method does nothing in a run without accounting."""
+@dataclass
+class PrivacyAccount(RoundFeature):
+    """Charges each round, and reports epsilon until a failure that was not injected makes it invalid."""
 
-    def __init__(self, experiment: Experiment) -> None:
-        self._experiment = experiment
-        self._ledger = experiment.privacy_ledger
-        self._spending: Spending = {}
+    loop: AnyRoundLoop
+    ledger: Ledger
+    _spending: Spending = field(default_factory=dict)
+
+    def restore(self, state: RunState[Any]) -> None:
+        spending = state.privacy or self.ledger.start()
+        if state.privacy is None:
+            for cohort in map(self.loop.experiment.process.cohort, range(1, state.progress.round + 1)):
+                spending = self.ledger.add_round(spending, cohort, cohort)
+        self._keep(spending)
+
+    def _keep(self, spending: Spending) -> None:
+        self._spending = spending
+        # With `strategy.dp_delta`, the process alone gives the spending.
+        self.loop.state.privacy = None if self.loop.experiment.scenario.privacy is None else spending or None
 
     @property
-    def state(self) -> Spending | None:
-        """What a checkpoint saves. With `strategy.dp_delta`, the process alone gives the spending."""
-        return None if self._experiment.scenario.privacy is None else self._spending or None
-
-    @property
-    def is_withheld(self) -> bool:
-        """Whether an error has made epsilon invalid."""
+    def _is_withheld(self) -> bool:
         return bool(self._spending.get("withheld"))
 
-    def restore(self, state: Spending | None, round: int) -> None:
-        """Return to the end of a round."""
-        if self._ledger is None:
+    def on_failures(self, round: int, failures: Sequence[Failure]) -> None:
+        failure = next((failure for failure in failures if not is_injected(failure)), None)
+        if failure is None or self._is_withheld:
             return
-        self._spending = state or self._ledger.start()
-        for cohort in map(self._experiment.process.cohort, range(1, round + 1)) if state is None else ():
-            self.add_round(cohort, cohort)
+        reason = f"client {failure.client} failed in round {round}, and a failure can depend on its data"
+        self._keep({**self._spending, "withheld": reason})
+        self.after_evaluation(round, self.loop.latest_results["final"])
+        text = f"no epsilon is reported: {reason}"
+        self.loop.emit(Notice(run=self.loop.run_id, round=round, kind="privacy", text=text))
 
-    def add_round(self, started: Ids, summed: Ids) -> None:
-        """Charge a round."""
-        if self._ledger is not None:
-            self._spending = self._ledger.add_round(self._spending, started, summed)
+    def after_step(self, record: RoundRecord) -> None:
+        started = self.loop.list_started_clients(record.attendance, record.outcome)
+        self._keep(self.ledger.add_round(self._spending, started, record.outcome.cohort.clients))
 
-    def withhold_after_error(self, round: int, failures: Sequence[Failure]) -> str | None:
-        """Stop reporting epsilon at the first failure that was not injected, and return the reason."""
-        if self._ledger is None or self.is_withheld:
-            return None
-        for failure in failures:
-            if not is_injected(failure):
-                reason = f"client {failure.client} failed in round {round}, and a failure can depend on its data"
-                self._spending = {**self._spending, "withheld": reason}
-                return reason
-        return None
+    def describe_clients(self) -> dict[str, Any]:
+        return {} if self._is_withheld else {"dp_epsilon": self.ledger.compute_epsilons(self._spending)}
 
-    def compute_metrics(self) -> dict[str, float]:
-        """Return `dp_epsilon` and its relatives."""
-        if self._ledger is None or self.is_withheld:
+    def before_evaluation(self, round: int) -> dict[str, float]:
+        if self._is_withheld:
             return {}
-        epsilons = self._ledger.compute_epsilons(self._spending)
+        epsilons = self.ledger.compute_epsilons(self._spending)
         metrics = {"dp_epsilon": float(epsilons.max()), "dp_epsilon_mean": float(epsilons.mean())}
-        return metrics | by_tenth("dp_epsilon", epsilons, self._ledger.probabilities)
+        return metrics | by_tenth("dp_epsilon", epsilons, self.ledger.probabilities)
 
-    def build_vectors(self) -> dict[str, Any]:
-        """Return each client's epsilon."""
-        if self._ledger is None or self.is_withheld:
-            return {}
-        return {"dp_epsilon": self._ledger.compute_epsilons(self._spending)}
+    def after_evaluation(self, round: int, values: dict[str, float]) -> None:
+        for name in [name for name in values if self._is_withheld and name.startswith("dp_epsilon")]:
+            del values[name]
 
-    def summarize(self, round: int) -> dict[str, Any]:
-        """Return the part of the run's summary."""
-        return {"privacy": self._ledger.summarize(self._spending, round)} if self._ledger and self._spending else {}
+    def summarize(self) -> dict[str, Any]:
+        return {"privacy": self.ledger.summarize(self._spending, self.loop.last_round)} if self._spending else {}

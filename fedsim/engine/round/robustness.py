@@ -1,47 +1,60 @@
-"""Measure a run's attackers, its skipped steps, and the clients' weights under an attack or a robust rule."""
+"""Let attackers collude, and measure them, the skipped steps, and the clients' weights under a robust rule."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 
-from fedsim.core import Cohort, Population
-from fedsim.engine.round.metrics import RunTotals
+from fedsim.backends.grid import RoundWork
+from fedsim.engine.round.feature import RoundFeature, RoundRecord
+from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.metrics.tenths import by_tenth
+from fedsim.server.collusion import add_common_row
 
 ATTACKERS, SKIPPED = "num_attackers", "num_skipped"
 
 
-def count_attackers(population: Population, cohort: Cohort) -> dict[str, float]:
-    """Return the number of a round's participants that attacked, if the run has an attack."""
-    if population.attackers is None:
-        return {}
-    return {ATTACKERS: float(population.attackers.mark(cohort.clients, cohort.round).sum())}
+@dataclass
+class Robustness(RoundFeature):
+    """Does nothing in a run without an attack or a rule that skips steps."""
 
+    loop: ServerLoop
 
-def add_counts(totals: RunTotals, values: Mapping[str, float]) -> RunTotals:
-    """Return the totals with a round's attackers and skipped steps."""
-    before = totals.counts or {}
-    counts = {name: before.get(name, 0.0) + values[name] for name in (ATTACKERS, SKIPPED) if name in values}
-    return replace(totals, counts=counts) if counts else totals
+    def after_choice(self, round: int, work: RoundWork) -> RoundWork:
+        loop = self.loop
+        attack, attackers = loop.experiment.scenario.attack, loop.experiment.population.attackers
+        if attack is None or attackers is None or not attack.defines("collude"):
+            return work
+        if not attackers.mark(loop.environment.get_participants(round), round).any():
+            return work
+        server = loop.experiment.create_server_context(round, loop.progress.server.params)
+        return add_common_row(attack, attackers, work, loop.grid, server)
 
+    def after_step(self, record: RoundRecord) -> None:
+        attackers, progress, values = self.loop.experiment.population.attackers, self.loop.progress, {}
+        if attackers is not None:
+            values[ATTACKERS] = float(attackers.mark(record.outcome.cohort.clients, record.number).sum())
+        record.values |= values
+        values |= record.outcome.diagnostics.values
+        before = progress.totals.counts or {}
+        if counts := {name: before.get(name, 0.0) + values[name] for name in (ATTACKERS, SKIPPED) if name in values}:
+            progress.totals = replace(progress.totals, counts=counts)
 
-def summarize_robustness(totals: RunTotals, population: Population, round: int) -> dict[str, float]:
-    """Return the metrics of all rounds so far."""
-    if not totals.counts:
-        return {}
-    metrics = {}
-    if ATTACKERS in totals.counts:
-        metrics["attackers_mean"] = totals.counts[ATTACKERS] / round
-    if SKIPPED in totals.counts:
-        metrics["skipped_steps"] = totals.counts[SKIPPED]
-    if not totals.effective_weights.sum() > 0:
-        return metrics
-    shares, honest = totals.effective_weights / totals.effective_weights.sum(), population.training_clients
-    if population.attackers is not None:
-        metrics["attacker_weight"] = float(shares[population.attackers.mask].sum())
-        honest = honest[~population.attackers.mask[honest]]
-    probabilities = None if population.probabilities is None else population.probabilities[honest]
-    return metrics | by_tenth("weight", shares[honest], probabilities, np.sum)
+    def before_evaluation(self, round: int) -> dict[str, float]:
+        totals, population = self.loop.progress.totals, self.loop.experiment.population
+        if not totals.counts:
+            return {}
+        metrics = {}
+        if ATTACKERS in totals.counts:
+            metrics["attackers_mean"] = totals.counts[ATTACKERS] / round
+        if SKIPPED in totals.counts:
+            metrics["skipped_steps"] = totals.counts[SKIPPED]
+        if not totals.effective_weights.sum() > 0:
+            return metrics
+        shares, honest = totals.effective_weights / totals.effective_weights.sum(), population.training_clients
+        if population.attackers is not None:
+            metrics["attacker_weight"] = float(shares[population.attackers.mask].sum())
+            honest = honest[~population.attackers.mask[honest]]
+        probabilities = None if population.probabilities is None else population.probabilities[honest]
+        return metrics | by_tenth("weight", shares[honest], probabilities, np.sum)

@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from fedsim.backends.grid import NodeGrid
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Ids
 from fedsim.core.draw import Draw
-from fedsim.engine.experiment import Experiment
+from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
+from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.metrics.tenths import by_tenth
 from fedsim.participation.processes.schedule import CohortListReplayProcess
 from fedsim.participation.schedules.file import write_schedule
 from fedsim.participation.selection_round import Feedback, SelectionRound
 from fedsim.participation.selector import Selector, get_adaptive_selector, run_observe, run_select
-from fedsim.participation.simulator import ParticipationSimulator, RoundAttendance
 from fedsim.pipeline.reports import read_reports
-from fedsim.server.base import RoundResult, ServerStrategy
 from fedsim.server.client_queries import RunningClients
 
 END_OF_ROUND = -1
@@ -34,54 +32,49 @@ class SelectionState:
     cohorts: Ids
 
 
-@dataclass
-class RunSelection:
+class RunSelection(RoundFeature):
     """The selection of one run. Without an adaptive selector, it has no state and only counts the places."""
 
-    experiment: Experiment
-    environment: ParticipationSimulator
-    strategy: ServerStrategy
-    grid: NodeGrid
-    _round: SelectionRound | None = field(default=None, init=False)
-
-    def __post_init__(self) -> None:
+    def __init__(self, loop: ServerLoop) -> None:
+        self.loop = loop
+        self.experiment, self.environment, self.strategy = loop.experiment, loop.environment, loop.strategy
+        self._round: SelectionRound | None = None
         self._selector = get_adaptive_selector(self.experiment.scenario.participation)
         self._places = np.zeros(self.experiment.population.num_clients, np.int64)
         self._log = np.zeros(0, np.int64)
 
-    def start(self) -> SelectionState | None:
-        """Return the state before round 1."""
-        if self._selector is None:
-            return None
-        return SelectionState(self._selector.start(len(self._places)), np.zeros(0, np.int64))
+    def start(self, state: RunState[Any]) -> None:
+        if self._selector is not None:
+            state.progress.selection = SelectionState(self._selector.start(len(self._places)), np.zeros(0, np.int64))
 
-    def restore(self, state: SelectionState | None, round: int) -> None:
-        """Continue from the state after a round."""
-        if state is not None:
-            self._log = state.cohorts.copy()
+    def restore(self, state: RunState[Any]) -> None:
+        if state.progress.selection is not None:
+            self._log = state.progress.selection.cohorts.copy()
             self._places = np.bincount(self._log[self._log != END_OF_ROUND], minlength=len(self._places))
         elif self.experiment.availability is not None:
             self._places = np.zeros_like(self._places)
-            for number in range(1, round + 1):
+            for number in range(1, state.progress.round + 1):
                 self._places[self.experiment.process.cohort(number)] += 1
 
-    def choose(self, state: SelectionState | None, round: int) -> None:
+    def before_round(self, round: int) -> None:
+        if self._selector is not None and (state := self.loop.progress.selection) is not None:
+            self.loop.call_and_record_duration("choose_s", self._choose, self._selector, state, round)
+
+    def _choose(self, selector: Selector, state: SelectionState, round: int) -> None:
         """Let an adaptive selector choose, and tell the environment and the strategy."""
-        if self._selector is None or state is None:
-            return
         scenario, population = self.experiment.scenario, self.experiment.population
         # Attackers that always come are added to the selector's choice.
         added = np.zeros(0, np.int64) if population.attackers is None else population.attackers.always_present
         present = self.experiment.process.cohort(round)
         available, added = np.setdiff1d(present, added), np.intersect1d(present, added)
-        parts = self.strategy, self.grid, self.environment
+        parts = self.strategy, self.loop.grid, self.environment
         clients = RunningClients(round, *parts, available, population.num_examples, scenario.client.examples_per_step)
-        size = self._selector.size
+        size = selector.size
         if scenario.devices is not None:
             size = scenario.devices.count_invited_clients(size)
         self._round = SelectionRound(round, available.copy(), size, scenario.seed, clients)
         self.strategy.draw = None
-        chosen, draw = run_select(self._selector, state.selector, self._round)
+        chosen, draw = run_select(selector, state.selector, self._round)
         cohort = np.union1d(chosen, added)
         if draw is not None:
             draw = replace(draw, skipped=self._keep_clients_in_time(round, draw.skipped))
@@ -97,15 +90,13 @@ class RunSelection:
         seconds = clock.compute_completion_seconds(round, clients, self.environment.local_steps[clients], *sizes)
         return clients[seconds <= clock.deadline_s]
 
-    def observe(
-        self, state: SelectionState | None, attendance: RoundAttendance, outcome: RoundResult
-    ) -> SelectionState | None:
-        """Return the state after a round."""
+    def after_step(self, record: RoundRecord) -> None:
+        state, attendance, outcome = record.before.selection, record.attendance, record.outcome
         if self.experiment.availability is not None:
             self._places[attendance.scheduled] += 1
         if self._selector is None or state is None:
-            return None
-        assert self._round is not None, "`choose` begins a round"
+            return
+        assert self._round is not None, "`before_round` begins a round"
         available = self._round.available
         selected, replied = (np.intersect1d(ids, available) for ids in (attendance.scheduled, outcome.cohort.clients))
         reports = read_reports(outcome.replies, self._selector.reports, replied)
@@ -115,7 +106,9 @@ class RunSelection:
                 "report it, or choose another selector"
             )
         after = run_observe(self._selector, state.selector, self._round, Feedback(selected, replied, reports))
-        return SelectionState(after, self._append_to_log(len(state.cohorts), attendance.scheduled))
+        self.loop.progress.selection = SelectionState(
+            after, self._append_to_log(len(state.cohorts), attendance.scheduled)
+        )
 
     def _append_to_log(self, length: int, cohort: Ids) -> Ids:
         # The states are views of one growing array, so that a round does not copy all earlier ones.
@@ -125,7 +118,7 @@ class RunSelection:
         self._log[length:end] = *cohort, END_OF_ROUND
         return self._log[:end]
 
-    def summarize(self) -> dict[str, float]:
+    def before_evaluation(self, round: int) -> dict[str, float]:
         """Return the shares of the places so far, by tenth of the clients' availability."""
         availability, population = self.experiment.availability, self.experiment.population
         if availability is None or not self._places.any():
@@ -137,14 +130,15 @@ class RunSelection:
         tenths = by_tenth("places", self._places[clients] / self._places.sum(), probabilities, np.sum)
         return {"never_selected": float((self._places[clients] == 0).sum()), **tenths}
 
-    def build_per_client_metrics(self) -> dict[str, Any]:
+    def describe_clients(self) -> dict[str, Any]:
         """Return each client's share of the places so far."""
         if self.experiment.availability is None:
             return {}
         return {"place_share": self._places / max(self._places.sum(), 1)}
 
-    def save_cohorts(self, state: SelectionState | None, rounds: int, path: Path) -> None:
+    def save_cohorts(self, path: Path) -> None:
         """Write the cohorts of a selector other than `uniform` as a schedule file."""
+        state, rounds = self.loop.progress.selection, self.loop.last_round
         if not rounds or not isinstance(self.experiment.scenario.participation.select, Selector):
             return
         process = self.experiment.process

@@ -2,30 +2,45 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 
 import numpy as np
 
-from fedsim.core import Population, Rule
+from fedsim.core import Population
 from fedsim.core.contracts import WEIGHT, Ids
+from fedsim.engine.round.feature import RoundFeature, RoundRecord
+from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.server.base import RoundResult
 from fedsim.strategies.inverse_probability import get_cutoff
 from fedsim.strategies.robust import RobustRule
+
+log = logging.getLogger("fedsim")
 
 LONG_INTERVAL = 20
 """Shorter intervals occur by chance even among frequent clients."""
 
 
-def find_step_warnings(
-    rule: Rule | None, outcome: RoundResult, population: Population, last_seen: Ids
-) -> Iterator[tuple[str, str]]:
-    """Yield (the rule's option, warning). `last_seen` includes this round."""
-    if not len(outcome.cohort):
-        return
-    if WEIGHT in outcome.diagnostics.vectors and hasattr(rule, "cutoff"):
-        yield from _find_dominant_client(rule, outcome, population)
-    if isinstance(rule, RobustRule) and rule.over == "stored":
-        yield from _find_stall(outcome, population, last_seen)
+@dataclass
+class StepWarnings(RoundFeature):
+    """Warns once about each option of the rule."""
+
+    loop: ServerLoop
+    _warned: set[str] = field(default_factory=set)
+
+    def after_step(self, record: RoundRecord) -> None:
+        outcome, experiment = record.outcome, self.loop.experiment
+        rule, found = experiment.scenario.strategy.rule, list[tuple[str, str]]()
+        if len(outcome.cohort) and WEIGHT in outcome.diagnostics.vectors and hasattr(rule, "cutoff"):
+            found += _find_dominant_client(rule, outcome, experiment.population)
+        if len(outcome.cohort) and isinstance(rule, RobustRule) and rule.over == "stored":
+            found += _find_stall(outcome, experiment.population, self.loop.progress.totals.last_seen)
+        for option, text in found:
+            if option not in self._warned:
+                self._warned.add(option)
+                section = "strategy" if rule is experiment.scenario.strategy else "strategy.inner"
+                log.warning("%s.%s: warning: in round %d, %s", section, option, record.number, text)
 
 
 def _find_dominant_client(rule: object, outcome: RoundResult, population: Population) -> Iterator[tuple[str, str]]:

@@ -12,6 +12,8 @@ import numpy as np
 
 from fedsim.core.contracts import Parameters
 from fedsim.engine.experiment import Experiment
+from fedsim.engine.round.feature import RoundFeature, RoundRecord
+from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.scenario.checks.idle_settings import find_zero_rate
 from fedsim.server.base import RoundResult
 from fedsim.server.gossip import GossipRoundResult
@@ -81,17 +83,27 @@ class Pause:
 
 
 @dataclass
-class PauseReporter:
+class PauseReporter(RoundFeature):
     """Follows a run's pauses, and warns once about each cause."""
 
-    experiment: Experiment
-    pause: Pause = field(default_factory=Pause)
+    loop: AnyRoundLoop
     _reported: set[str] = field(default_factory=set)
 
-    def add_round(self, round: int, cause: str | None) -> None:
-        """Count a round. `cause` is None if the round changed a model."""
-        self.pause = self.pause.add_round(cause)
-        scenario = self.experiment.scenario
+    @property
+    def pause(self) -> Pause:
+        """The current pause."""
+        return self.loop.state.pause or Pause()
+
+    def after_step(self, record: RoundRecord) -> None:
+        experiment, outcome, round = self.loop.experiment, record.outcome, record.number
+        if isinstance(outcome, RoundResult):
+            before, after = record.before.server.params, self.loop.progress.server.params
+            cause = find_server_pause(experiment, before, after, outcome)
+        else:
+            cause = find_gossip_pause(experiment, outcome)
+        record.is_changed = cause is None
+        self.loop.state.pause = self.pause.add_round(cause)
+        scenario = experiment.scenario
         # Momentum and stored updates move the model at a rate of 0 too, but nothing new is learned.
         counts_rate = cause == ZERO_RATE or scenario.client.uses_built_in_training
         if counts_rate and (zero := find_zero_rate(scenario, round)) is not None:
@@ -100,14 +112,16 @@ class PauseReporter:
         elif self.pause.trained == LONG_PAUSE:
             self._warn(self.pause.cause, *self._explain(round))
 
-    def finish(self, round: int) -> None:
+    def finish(self) -> None:
         """Warn if the run ends in a pause that chance does not explain."""
+        round = self.loop.last_round
         # A run without any participant has a notice of its own.
         if self._is_notable(round) and (self.pause.trained or self.pause.rounds < round):
             self._warn(self.pause.cause, *self._explain(round))
 
-    def summarize(self, round: int) -> dict[str, str]:
+    def summarize(self) -> dict[str, str]:
         """Return the summary's entry `unchanged`, unless the run ended by converging or has the entry `empty`."""
+        round = self.loop.last_round
         has_moved = self.pause.rounds < round
         if not self._is_notable(round) or self.pause.cause == (TOO_SMALL if has_moved else EMPTY):
             return {}
@@ -120,7 +134,7 @@ class PauseReporter:
 
     def _explain(self, round: int) -> tuple[str, str]:
         """Return the responsible key and the message."""
-        scenario, pause = self.experiment.scenario, self.pause
+        scenario, pause = self.loop.experiment.scenario, self.pause
         first = round - pause.rounds + 1
         span = f"round {round}" if first == round else f"rounds {first} to {round}"
         fact = f"the model did not change in {span}"

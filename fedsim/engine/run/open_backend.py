@@ -258,7 +258,6 @@ def create_training_loop(
         experiment=experiment,
         environment=environment,
         strategy=strategy,
-        prober=experiment.create_bias_variance_probe(),
         evaluation_executor=overlap,
         **{**common, "grid": wrap_in_multi_round_backend(experiment, strategy, common["grid"])},
     )

@@ -34,10 +34,11 @@ from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.client_evaluation import ServerModels
 from fedsim.engine.experiment.sampling_variance import summarize_sampling_variance
 from fedsim.engine.round.callbacks import Callbacks
-from fedsim.engine.round.early_stopping import EarlyStopping
-from fedsim.engine.round.loop import AnyRoundLoop, RunState, noop_round_phase_callback
+from fedsim.engine.round.features import list_features
+from fedsim.engine.round.loop import AnyRoundLoop, noop_round_phase_callback
 from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
 from fedsim.engine.round.plugin_metrics import REPLACED
+from fedsim.engine.round.selection import RunSelection
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.engine.run.client_models import write_client_models
@@ -329,10 +330,10 @@ class RunSession:
                 signals=self.signals,
                 write_checkpoint=self._save_checkpoint,
                 on_phase=self.on_phase,
-                before_round=self._check_folder,
-                callbacks=self.callbacks,
-                custom_metric_definitions=[metric for metric in map(find_metric, reported) if metric.of is not None],
+                check_folder=self._check_folder,
             )
+            custom_metrics = [metric for metric in map(find_metric, reported) if metric.of is not None]
+            loop.features = tuple(list_features(loop, custom_metrics, self.callbacks))
             if isinstance(self.checkpoint_location, RemoteCheckpointFolder) and isinstance(grid, WorkerPoolGrid):
                 # Hosts upload their own files, and their machines may lack the driver's credentials.
                 grid.call_nodes(
@@ -430,11 +431,10 @@ class RunSession:
 
         With `discard_later`, also discard the results of any rounds that ran after that checkpoint.
         """
-        # The initial state is also the template for reading a checkpoint.
-        initial = RunState(loop.create_initial_progress(), EarlyStopping())
+        initial = loop.create_initial_state()
         plugins = [plugin.module for plugin in find_plugins(self.scenario).values()]
         loop.restore(initial if saved is None else saved.load_state(initial, plugins))
-        loop.latest_results = {"final": {}, "probe": {}, **(saved.manifest.found if saved else {})}
+        loop.latest_results = {"final": {}, **(saved.manifest.found if saved else {})}
         round = loop.last_round
         loop.schedule_hash = loop.environment.compute_running_hash(round)  # A hash cannot be rewound, so recompute it.
         if saved is not None or discard_later:  # The nodes of a new run are already empty.
@@ -561,10 +561,8 @@ class RunSession:
         """
         loop, experiment, scenario = self.loop, self.experiment, self.scenario
         heuristics = experiment.compute_initial_rule_metrics()[1].heuristics if loop else ()
-        stop = scenario.stop if loop and status == "stopped" else None
         # In gossip, no model is personalized, because there is no global model for it to differ from.
         personal_names = experiment.trainer.personal_tensor_names if experiment.gossip_settings is None else ()
-        gave_up = loop and stop and loop.early_stopping.is_stopping_for_lack_of_progress(stop, self.completed_rounds)
         sizes = experiment.data.num_examples
         library = experiment.native_library
         has_built_in = loop is not None and SAMPLING_VARIANCE not in loop.latest_results.get(REPLACED, ())
@@ -572,10 +570,9 @@ class RunSession:
         return {
             "status": status,
             "reason": (loop.stop_reason if loop else None) or error,
-            **({"gave_up": True} if gave_up else {}),
             **({"heuristics": [f"strategy.{option}" for option in heuristics]} if heuristics else {}),
             **({} if self.empty_run_warning is None else {"empty": self.empty_run_warning}),
-            **(loop.pauses.summarize(loop.last_round) if loop else {}),
+            **(loop.summarize_features() if loop else {}),
             "run": self.run_id,
             "name": scenario.name,
             "strategy": scenario.strategy.name,
@@ -596,12 +593,8 @@ class RunSession:
             **record_declarations(),
             **({"global_model": "incomplete"} if experiment.is_global_model_untrained else {}),
             **({"judged": dict(per_client.description)} if (per_client := experiment.client_evaluation) else {}),
-            **(loop.privacy.summarize(loop.last_round) if loop else {}),
-            "probe": loop.latest_results["probe"] if loop else {},
+            "probe": loop.latest_results.get("probe", {}) if loop else {},
             **(summarize_sampling_variance(experiment, self.folder.path / ROUNDS_FILE) if has_built_in else {}),
-            **(
-                {"staleness": loop.latest_results["staleness"]} if loop and loop.latest_results.get("staleness") else {}
-            ),
             "timing": summarize_timing(loop.timing_history if loop else {}, self.startup_s),
             "peak_rss_bytes": self.peak_memory_bytes or peak_rss_bytes(),
             "engine": {**self.engine_description, "deterministic": requires_deterministic_gpu_kernels(scenario.engine)},
@@ -679,8 +672,9 @@ class RunSession:
             if self.results is not None:
                 self.folder.write_params(self.results[0])
                 write_model_files(self.experiment, self.results[0], path)
-            if isinstance(loop := self.loop, ServerLoop) and loop.is_training_state_loaded:
-                loop.selection.save_cohorts(loop.progress.selection, loop.last_round, path / COHORTS_FILE)
+            for feature in self.loop.features if self.loop and self.loop.is_training_state_loaded else ():
+                if isinstance(feature, RunSelection):
+                    feature.save_cohorts(path / COHORTS_FILE)
             self.recorder.flush()
             all_rounds = read_round_events(self.run_id, path / ROUNDS_FILE)
             missing = find_missing_rounds(self.store, self.run_id, all_rounds) if self.destination is None else []

@@ -1,0 +1,114 @@
+"""Features that only add metrics: the probe, the audit of stored vectors, staleness, and the user's own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from time import perf_counter
+from typing import Any
+
+import numpy as np
+
+from fedsim.core.aggregation_requests import DELTA
+from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
+from fedsim.engine.round.loop import AnyRoundLoop
+from fedsim.engine.round.server_loop import ServerLoop
+from fedsim.metrics.metric import Metric, Round
+from fedsim.participation.buffered.simulator import AsyncParticipationSimulator
+from fedsim.participation.buffered.statistics import summarize_staleness
+from fedsim.server.probe import BiasVarianceProbe
+from fedsim.server.strategy import RuleStrategy
+
+
+@dataclass
+class Probe(RoundFeature):
+    """Measures the bias and variance of the next update."""
+
+    loop: ServerLoop
+    probe: BiasVarianceProbe
+    _values: dict[str, float] = field(default_factory=dict)
+
+    def start(self, state: RunState[Any]) -> None:
+        progress, layout = state.progress, self.loop.experiment.trainer.layout
+        progress.compared_rule_states = self.probe.initialize_compared_rules(progress.server.params, layout)
+
+    def before_round(self, round: int) -> None:
+        self._values = {}
+        if round % self.probe.interval:
+            return
+        start, loop = perf_counter(), self.loop
+        server, compared = loop.progress.server, loop.progress.compared_rule_states
+        scales = None
+        if isinstance(loop.strategy, RuleStrategy):
+            scales = loop.strategy.compute_stored_update_lr_scales(server, round)
+        result = self.probe.measure(loop.grid, server.params, round, server.rule, compared, scales, server.correction)
+        estimates = {tag: estimate.to_dict() for tag, estimate in result.estimates.items()}
+        loop.latest_results["probe"] = {"round": round, **estimates}
+        self._values = result.to_metrics()
+        if isinstance(loop.environment, AsyncParticipationSimulator):
+            buffer = loop.environment.cursor.move_to_server_step(round).cohort
+            self._values["probe_delay"] = self.probe.measure_staleness_error(loop.grid, server, buffer)
+        self._values["probe_s"] = perf_counter() - start
+
+    def after_step(self, record: RoundRecord) -> None:
+        states = self.probe.advance_compared_rule_states(record.before.compared_rule_states, record.outcome.cohort)
+        self.loop.progress.compared_rule_states = states
+        record.values |= self._values
+
+
+@dataclass
+class AuditMemory(RoundFeature):
+    """Measures the rounding error of the server's running means, by summing the clients' vectors again."""
+
+    loop: ServerLoop
+    every: int
+
+    def after_step(self, record: RoundRecord) -> None:
+        if record.number % self.every:
+            return
+        loop = self.loop
+        for name, mean, weights in loop.strategy.list_means_of_stored_client_vectors(
+            loop.progress.server, record.number
+        ):
+            metric = "memory_drift" if name == DELTA else "control_drift"
+            drift = float(np.linalg.norm(mean - loop.grid.recompute_stored_update_sum(weights, name)))
+            record.values[metric] = max(drift, record.values.get(metric, 0.0))
+
+
+@dataclass
+class ReportStaleness(RoundFeature):
+    """Reports a buffered server's model versions, and the staleness of its updates."""
+
+    loop: ServerLoop
+
+    def after_step(self, record: RoundRecord) -> None:
+        if (in_flight := self.loop.progress.server.in_flight) is not None:
+            record.values["model_versions"] = float(len(in_flight.versions))
+
+    def before_evaluation(self, round: int) -> dict[str, float]:
+        if (staleness := self.loop.progress.totals.staleness) is not None:
+            self.loop.latest_results["staleness"] = summarize_staleness(staleness)
+        return {}
+
+    def summarize(self) -> dict[str, Any]:
+        staleness = self.loop.latest_results.get("staleness")
+        return {"staleness": staleness} if staleness else {}
+
+
+@dataclass
+class CustomMetrics(RoundFeature):
+    """Computes the metrics that have a function of the round."""
+
+    loop: AnyRoundLoop
+    metrics: Sequence[Metric]
+
+    def after_step(self, record: RoundRecord) -> None:
+        round = Round(record.number, record.outcome.cohort.clients, record.values)
+        if isinstance(self.loop, ServerLoop):
+            round = replace(round, params=self.loop.trained_params, update=record.outcome.update)
+        record.values |= {metric.name: float(metric.of(round)) for metric in self.metrics if metric.of is not None}
+
+    def after_evaluation(self, round: int, values: dict[str, float]) -> None:
+        # A user's metric wins over a later built-in of its name.
+        for metric in self.metrics:
+            values.pop(metric.name, None)

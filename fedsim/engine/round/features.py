@@ -1,0 +1,43 @@
+"""List the features of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from fedsim.engine.round.callbacks import Callbacks
+from fedsim.engine.round.clock_drift import ClockDrift
+from fedsim.engine.round.diagnostics import AuditMemory, CustomMetrics, Probe, ReportStaleness
+from fedsim.engine.round.early_stopping import StopConditions
+from fedsim.engine.round.feature import RoundFeature
+from fedsim.engine.round.loop import AnyRoundLoop
+from fedsim.engine.round.privacy import PrivacyAccount
+from fedsim.engine.round.robustness import Robustness
+from fedsim.engine.round.selection import RunSelection
+from fedsim.engine.round.server_loop import ServerLoop
+from fedsim.engine.round.step_warnings import StepWarnings
+from fedsim.engine.round.unchanged_model import PauseReporter
+from fedsim.metrics.metric import Metric
+
+
+def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Callbacks) -> Iterator[RoundFeature]:
+    """Yield the features in the order in which they run. Those that read metrics follow those that add them."""
+    experiment, scenario = loop.experiment, loop.experiment.scenario
+    if isinstance(loop, ServerLoop):
+        if probe := experiment.create_bias_variance_probe():
+            yield Probe(loop, probe)
+        yield RunSelection(loop)
+        yield Robustness(loop)
+        yield StepWarnings(loop)
+        if scenario.buffered_server is not None:
+            yield ReportStaleness(loop)
+        if scenario.memory.audit is not None:
+            yield AuditMemory(loop, scenario.memory.audit)
+    yield PauseReporter(loop)
+    yield ClockDrift.create(scenario)
+    if experiment.privacy_ledger is not None:
+        yield PrivacyAccount(loop, experiment.privacy_ledger)
+    if metrics:
+        yield CustomMetrics(loop, metrics)
+    yield StopConditions(loop)
+    if callbacks:
+        yield callbacks

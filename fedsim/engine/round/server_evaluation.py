@@ -1,0 +1,68 @@
+"""Evaluate the server's models: on the hosts, in a background thread, or at once."""
+
+from __future__ import annotations
+
+from concurrent.futures import Executor
+from time import perf_counter
+from typing import TYPE_CHECKING
+
+from fedsim.engine.experiment.client_evaluation import evaluate_models
+from fedsim.engine.experiment.host_evaluation import EvaluationOnWorkers
+from fedsim.engine.experiment.personal_evaluation import PersonalEvaluation
+from fedsim.engine.round.loop import Evaluation, PendingEvaluation
+from fedsim.metrics.events import Notice
+
+if TYPE_CHECKING:
+    from fedsim.engine.round.server_loop import ServerLoop
+
+
+class ServerEvaluation:
+    """Starts the evaluations of a run. `executor` is a thread that evaluates while the next round trains."""
+
+    def __init__(self, loop: ServerLoop, executor: Executor | None) -> None:
+        self._loop = loop
+        self._executor = executor
+        self._hosts = EvaluationOnWorkers(loop.experiment, loop.grid)
+        self._personal = PersonalEvaluation(loop.experiment, loop.grid)
+        self._last_end = perf_counter()
+
+    def begin(self, round: int, for_summary: dict[str, float]) -> PendingEvaluation:
+        loop, experiment, progress = self._loop, self._loop.experiment, self._loop.progress
+        # The models are taken now, because the next round changes the state while the thread evaluates.
+        shared_models = loop.strategy.list_models(progress.server)
+        models = [(experiment.trainer.build_full_model(params), members) for params, members in shared_models]
+        evaluator, per_client = experiment.evaluator, experiment.client_evaluation
+        is_between = 0 < round < experiment.scenario.rounds
+        can_overlap = self._executor is not None and is_between and not loop.awaits_evaluations
+        # The rounds up to the next evaluation will take about as long as those since the last one.
+        background_s = perf_counter() - self._last_end if can_overlap else 0.0
+        run = self._hosts.run if self._hosts.should_evaluate_on_hosts(background_s) else None
+        if round == 0:
+            self._personal.warn_about_missing_test_examples()
+            if text := self._personal.explain_missing_private_parameters():
+                loop.emit(Notice(run=loop.run_id, round=0, kind="evaluation", text=text))
+        # The clients' state changes in the next round too, so the nodes evaluate now.
+        began = perf_counter()
+        from_nodes = self._personal.collect_scores(shared_models, round, progress.server)
+        server = experiment.create_server_context(round, progress.server.params)
+        from_hooks = loop.plugin_metrics.run_hooks(experiment.evaluation_hooks, server, experiment.data.test)
+        earlier_s = perf_counter() - began
+
+        def evaluate() -> Evaluation:
+            start, vectors = perf_counter(), {}
+            metrics = evaluate_models(evaluator, experiment.population, models, run)
+            if per_client is not None:
+                statistics, scores = per_client.evaluate(models, round, run, progress.totals.last_seen, from_nodes)
+                metrics, vectors = metrics | statistics, scores.to_named_arrays()
+            seconds = perf_counter() - start
+            self._hosts.record_duration(seconds)
+            return Evaluation(metrics | from_hooks, earlier_s + seconds, vectors, for_summary)
+
+        result: PendingEvaluation
+        if self._executor is not None and run is None:
+            result = self._executor.submit(evaluate)
+        else:
+            loop.report_background_evaluations(wait=True)  # The thread uses the same evaluator.
+            result = evaluate()
+        self._last_end = perf_counter()
+        return result
