@@ -20,6 +20,7 @@ from fedsim.backends.host_checks import NativeLibraryError
 from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 from fedsim.clients import gpu, reproducible_numerics
 from fedsim.clients.gossip.node import OWN_MODELS
+from fedsim.clients.kernels.native.library import describe_vectors
 from fedsim.core import FedsimError, NonFiniteError, ScenarioError
 from fedsim.core.config.input_files import describe_input_changes, rehash_input_files
 from fedsim.core.contracts import Parameters
@@ -565,6 +566,7 @@ class RunSession:
         personal_names = experiment.trainer.personal_tensor_names if experiment.gossip_settings is None else ()
         sizes = experiment.data.num_examples
         library = experiment.native_library
+        machine = {**reproducible_numerics.set_reproducible_numerics(), "device": self.device}
         has_built_in = loop is not None and SAMPLING_VARIANCE not in loop.latest_results.get(REPLACED, ())
         better = list_custom_directions(loop.latest_results["final"] if loop else ())
         return {
@@ -598,7 +600,7 @@ class RunSession:
             "timing": summarize_timing(loop.timing_history if loop else {}, self.startup_s),
             "peak_rss_bytes": self.peak_memory_bytes or peak_rss_bytes(),
             "engine": {**self.engine_description, "deterministic": requires_deterministic_gpu_kernels(scenario.engine)},
-            "machine": {**reproducible_numerics.set_reproducible_numerics(), "device": self.device},
+            "machine": machine | ({"native_vectors": describe_vectors()} if library else {}),
             "versions": find_software_versions(scenario) | ({"native_kernel": library} if library else {}),
             "store": self.store,
             "folder": os.path.abspath(self.destination or self.folder.path),
