@@ -31,10 +31,7 @@ class InverseProbabilities:
     cutoff: int | None = None
 
     def get_inverse_probabilities(self) -> Vector:
-        """Return each client's inverse participation probability, 1 / p_i.
-
-        If the probabilities are estimated, the estimate uses only the rounds before the current one.
-        """
+        """Return each 1 / p_i. An estimate uses only the earlier rounds."""
         if self.estimator is not None:
             return self.estimator.weight
         if self.population.probabilities is None:

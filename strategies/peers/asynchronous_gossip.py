@@ -29,7 +29,6 @@ class ConstantMessageDelay:
     """The delay in ticks. With 0, a message arrives in the tick in which it was sent."""
 
     def draw(self, seed: int, round: int, senders: Ids, receivers: Ids) -> Ids:
-        """Return the delay of each gossip message in rounds (ticks), which is the same for all messages."""
         return np.full(len(senders), self.ticks, np.int64)
 
 
@@ -44,12 +43,10 @@ class UniformMessageDelay:
     """Longest delay in ticks."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Check that the minimum delay of a gossip message is not larger than the maximum delay."""
         if self.low > self.high:
             yield "high", f"must be at least low ({self.low}), got {self.high}"
 
     def draw(self, seed: int, round: int, senders: Ids, receivers: Ids) -> Ids:
-        """Draw a uniformly random delay, in rounds (ticks), for each gossip message that is sent in a round."""
         uniform = rng.draw_uniforms(rng.derive_rng_key(seed, "gossip.delay", round), senders, receivers)
         return self.low + np.floor(uniform * (self.high - self.low + 1)).astype(np.int64)
 
@@ -70,10 +67,6 @@ class AsynchronousGossip:
     """The probability that a message is lost."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Check that the option `interval` is ordered as [low, high].
-
-        The option is the range of the number of rounds that a client waits before it trains again.
-        """
         if self.interval[0] > self.interval[1]:
             yield "interval", f"must be [lowest, highest] with lowest <= highest, got {list(self.interval)}"
 
@@ -87,12 +80,7 @@ class AsynchronousGossip:
     def advance_training_schedule(
         self, seed: int, clocks: ClientTrainingSchedule, tick: int
     ) -> tuple[ClientTrainingSchedule, Ids]:
-        """Advance asynchronous gossip by one round, and determine whose turn it is to train.
-
-        Return the round in which each client trains next, and the clients whose turn it is now. A client that is absent
-        at its turn skips this training.
-        """
-        # Time is counted in ticks, one per round.
+        """Return the next schedule, and the clients whose turn it is. An absent client skips its turn."""
         return self._draw_training_intervals(seed, clocks, tick), np.flatnonzero(clocks.due == tick)
 
     def _draw_training_intervals(self, seed: int, clocks: ClientTrainingSchedule, tick: int) -> ClientTrainingSchedule:
@@ -107,11 +95,7 @@ class AsynchronousGossip:
 
 @dataclass(frozen=True)
 class ClientTrainingSchedule:
-    """The round in which each client trains next in asynchronous gossip.
-
-    After each training, a client waits for a random number of rounds. The attribute `turns` counts how many waiting
-    times each client has drawn so far.
-    """
+    """The tick at which each client trains next, and how many intervals it has drawn."""
 
     due: Ids
     turns: Ids
@@ -136,16 +120,13 @@ class PendingMessages:
 
     @staticmethod
     def empty() -> PendingMessages:
-        """Return an empty queue of gossip messages, for the start of a run."""
         return PendingMessages(*(np.zeros(0, np.int64) for _ in range(5)))
 
     def __len__(self) -> int:
         return len(self.senders)
 
     def select(self, chosen: Ids) -> PendingMessages:
-        """Return the undelivered or not yet averaged gossip messages at the given indices."""
         return PendingMessages(**{name: values[chosen] for name, values in vars(self).items()})
 
     def concatenate(self, other: PendingMessages) -> PendingMessages:
-        """Join two queues of gossip messages that wait to be averaged: this one, followed by `other`."""
         return PendingMessages(**{name: np.append(values, vars(other)[name]) for name, values in vars(self).items()})

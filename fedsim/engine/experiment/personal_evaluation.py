@@ -31,10 +31,7 @@ class PersonalEvaluation:
     _warned: bool = False
 
     def collect_scores(self, models: ServerModels, round: int, server: ServerState | None) -> PersonalScores | None:
-        """Evaluate the clients' personal models after a round and return the scores, or None if the run needs none.
-
-        `models` are the server's models, which supply the shared parameters.
-        """
+        """Score the personal models on top of the server's `models`, or return None if the run needs no scores."""
         per_client, work = self.experiment.client_evaluation, self.experiment.scenario.client.work
         if per_client is None:
             return None
@@ -93,12 +90,7 @@ class PersonalEvaluation:
             log.warning("evaluate.clients: %s", text)
 
     def explain_missing_private_parameters(self) -> str | None:
-        """Tell the user that the global model is evaluated without the parameters that stay private on the clients.
-
-        - If the model has no private parameters, return None.
-        - If the run also evaluates the clients' personal models, return the message as a note.
-        - Otherwise log it as a warning, because all reported metrics describe an incomplete model. Return None.
-        """
+        """Return a note that the global model lacks the private parameters. If nothing else is scored, warn instead."""
         experiment = self.experiment
         if experiment.task is None or not experiment.trainer.segments.private_names:
             return None

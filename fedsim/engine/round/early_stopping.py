@@ -74,9 +74,7 @@ class EarlyStopping:
         return replace(state, values_since_best=self.values_since_best + (not self.is_model_counted))
 
     def is_stopping_for_lack_of_progress(self, stop: EarlyStoppingConfig, round: int) -> bool:
-        """Return whether early stopping ends the run because its metric is not improving enough.
-
-        The other reasons to stop are a reached target value and a used-up budget.
+        """Return whether the run stops because its metric does not improve, rather than at a target or a budget.
 
         >>> stopping = EarlyStopping(latest_value=0.3, values_since_best=5)
         >>> stopping.is_stopping_for_lack_of_progress(EarlyStoppingConfig(metric="test_accuracy", patience=5), round=20)
