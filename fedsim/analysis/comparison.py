@@ -40,6 +40,7 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.run_set import RunSet
 from fedsim.analysis.run_sources import describe_run
 from fedsim.analysis.tables import (
+    MEAN_HEADING,
     TextTable,
     build_final_values_caption,
     format_difference_with_interval,
@@ -52,11 +53,11 @@ from fedsim.analysis.training_budgets import (
 )
 from fedsim.analysis.tuning import GridSearchResults
 from fedsim.core.config.serialization import serialize_config_value
-from fedsim.metrics.declarations import is_shown
+from fedsim.metrics.declarations import RANKED_ON_REQUEST, is_shown
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, MetricDirection, Reduction
 from fedsim.metrics.registry import (
     MAIN_METRICS,
-    describe_if_higher_or_lower_is_better,
     get_display_name,
     get_metric_or_placeholder,
     higher_is_better,
@@ -265,7 +266,7 @@ class Comparison:
         """
         measures = []
         for metric in self._results.list_table_metrics(self.extra_metrics):
-            declaration = self._results.runs.define(metric)
+            declaration = self._results.define(metric, self.extra_metrics)
             name = metric.removesuffix(".this") if is_shown(declaration, "table") else metric
             picklable = replace(declaration, of=None)
             measures.append(ComparisonMetric(name, metric, declaration.over_rounds == "mean", picklable))
@@ -419,10 +420,13 @@ class Comparison:
         columns = sorted(map(str, frame.columns), key=self._comes_last)
         return frame[columns]
 
-    def _comes_last(self, column: str) -> bool:
-        """Unless it was requested, epsilon follows all other columns, so that privacy does not move them."""
-        metric = "dp_epsilon_mean" if column.startswith("dp_epsilon_mean") else "dp_epsilon"
-        return column.startswith(metric) and metric not in self.extra_metrics
+    def _comes_last(self, column: str) -> int:
+        """Return a sort key that puts epsilon and then the sampling variance last, where they move no other column."""
+        for position, metric in ((1, "dp_epsilon_mean"), (1, "dp_epsilon"), (2, SAMPLING_VARIANCE)):
+            if column.startswith(metric):
+                is_moved = metric != SAMPLING_VARIANCE or self._results.describe_averaging(metric)
+                return position if is_moved and metric not in self.extra_metrics else 0
+        return 0
 
     def curves(self, metric: str, max_points: int = 100, band: str = "ci") -> dict[str, ConfidenceBand]:
         """Return each strategy's curve of `metric` as a mean over seeds with a confidence band.
@@ -443,12 +447,17 @@ class Comparison:
             accuracies = [name for name in accuracies if name.startswith("test_") or name.endswith("_mean")]
         first = accuracies or [name for name in titles if name == "distance"]
         others = [name for name in ("test_loss", "node_loss_mean", "consensus_distance") if name in titles]
-        variances = [name for name in ("update_variance", "probe_variance") if name in titles]
+        has_estimate = SAMPLING_VARIANCE in titles and self._results.describe_averaging(SAMPLING_VARIANCE)
+        variances = [SAMPLING_VARIANCE, "objective_tv"] if has_estimate else ["update_variance"]
+        variances = [name for name in (*variances, "probe_variance") if name in titles]
         shown = [titles[name] for name in (*first, *others, *variances)]
         band = choose_band(len(self.seeds))
         panels: list[MetricSubplot | ForestPlot] = [
             MetricSubplot(
-                m.title, self.curves(m.metric, band=band), m.metric, target=self._get_target_value_of_metric(m)
+                ", ".join(filter(None, (m.title, self._results.describe_averaging(m.metric)))),
+                self.curves(m.metric, band=band),
+                m.metric,
+                target=self._get_target_value_of_metric(m),
             )
             for m in shown
         ]
@@ -551,7 +560,8 @@ def _build_confidence_interval_columns(name: str, interval: ConfidenceInterval) 
 def build_comparison_tables(comparison: Comparison) -> list[TextTable]:
     """Return the text tables of a strategy comparison: tuning results, each metric, and the rounds to the target."""
     result = [] if comparison.tuning is None else [comparison.tuning.as_table()]
-    result += [_build_metric_table(comparison, k) for k in range(len(comparison.measures))]
+    measures = sorted(comparison.measures, key=lambda measure: measure.metric in RANKED_ON_REQUEST)
+    result += [_build_metric_table(comparison, measure) for measure in measures]
     result += comparison._results.build_feature_tables()
     result += [] if comparison.target is None else [_build_rounds_to_target_table(comparison)]
     return result + [table for _, table in list_time_and_update_count_tables(comparison)]
@@ -580,46 +590,34 @@ def build_failed_or_empty_runs_table(comparison: Comparison) -> TextTable | None
     return TextTable("Runs with problems", ("", "seed", ""), tuple(rows)) if rows else None
 
 
-def _build_metric_table(comparison: Comparison, index: int) -> TextTable:
-    measure = comparison.measures[index]
-    final_note = build_final_values_caption(comparison.last, comparison.count_evaluations_in_final_mean(measure))
-    mean_note = "mean over probes" if measure.metric.startswith("probe") else "mean over rounds"
-    period = (
-        "the whole run"
-        if measure.reduction == "cumulative"
-        else mean_note
-        if measure.is_mean_over_rounds
-        else final_note
-    )
-    rows = []
+def _build_metric_table(comparison: Comparison, measure: ComparisonMetric) -> TextTable:
+    results, metric = comparison._results, measure.metric
+    period = build_final_values_caption(comparison.last, comparison.count_evaluations_in_final_mean(measure))
+    if measure.reduction != "final":
+        period = results.describe_mean(metric) if measure.is_mean_over_rounds else "the whole run"
     summaries, seeds = comparison.summaries[measure.name], len(comparison.seeds)
-    # If runs failed, add a column with the seed counts.
     has_missing_seeds = any(summary.interval.count < seeds for summary in summaries.values())
+    is_tested = results.is_tested(metric, comparison.extra_metrics)
+    rows = []
     for label in comparison.labels:
         summary = summaries[label]
-        cells = [comparison.format_strategy_label(label), format_mean_with_interval(summary.interval)]
+        cells = [comparison.format_strategy_label(label), format_mean_with_interval(summary.interval, metric)]
         cells += [f"{summary.interval.count}/{seeds}"] if has_missing_seeds else []
-        if summary.difference is None:
+        if is_tested and summary.difference is None:
             cells += ["baseline", "", ""]
-        else:
+        elif is_tested and summary.difference is not None:
             cells += [
-                format_difference_with_interval(summary.difference),
+                format_difference_with_interval(summary.difference, metric),
                 _format_p_value(summary.difference),
                 format_number(summary.p_holm, ".2g"),
             ]
         rows.append(tuple(cells))
-    header = (
-        "",
-        "mean ± 95 %",
-        *(["seeds"] * has_missing_seeds),
-        f"difference to {comparison.baseline}",
-        "p",
-        "p (Holm)",
-    )
-    note = note_training_examples(measure.metric, (entry.outcome.summary for entry in comparison.entries))
-    return TextTable(
-        f"{measure.title}{note} ({period}{describe_if_higher_or_lower_is_better(measure.metric)})", header, tuple(rows)
-    )
+    header = ["", MEAN_HEADING, *["seeds"] * has_missing_seeds]
+    header += [f"difference to {comparison.baseline}", "p", "p (Holm)"] if is_tested else []
+    note = note_training_examples(metric, (entry.outcome.summary for entry in comparison.entries))
+    direction = f"; {measure.better_direction} is better" if measure.better_direction else ""
+    title = f"{measure.title}{note} ({period}{direction if is_tested else '; not ranked'})"
+    return TextTable(title, tuple(header), tuple(rows), tuple(results.list_notes(metric)))
 
 
 def _build_rounds_to_target_table(comparison: Comparison) -> TextTable:
@@ -641,7 +639,7 @@ def _build_rounds_to_target_table(comparison: Comparison) -> TextTable:
             cells += ["baseline", ""]
         else:
             cells += [
-                format_difference_with_interval(comparison.compute_extra_rounds_to_target(label), ".4g"),
+                format_difference_with_interval(comparison.compute_extra_rounds_to_target(label)),
                 format_number(comparison.compute_log_rank_p_value(label), ".2g"),
             ]
         rows.append(tuple(cells))

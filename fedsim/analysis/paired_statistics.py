@@ -13,13 +13,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from math import ceil, comb, nan, sqrt
+from math import ceil, comb, isnan, nan, sqrt
 
 import numpy as np
 import numpy.typing as npt
 
 Values = Sequence[float] | npt.NDArray[np.float64]
 CONFIDENCE_LEVEL = 0.95
+ROUNDING = 1e-9
+"""Differences whose spread is at most this share of their mean are equal except for rounding."""
 MAX_RUNS_FOR_EXACT_TEST = 40
 """The log-rank test enumerates all permutations for up to this many runs in both groups together."""
 
@@ -47,11 +49,18 @@ class PairedDifference(ConfidenceInterval):
     p_value: float
 
     @property
+    def has_no_spread(self) -> bool:
+        """Whether every seed gave the same difference, other than 0. The t-test then has nothing to go by."""
+        return self.count > 1 and isnan(self.p_value)
+
+    @property
     def sign_if_significant(self) -> str:
         """The sign of a difference between two strategies, if the difference is statistically significant.
 
         The value is "above" or "below" if the whole confidence interval is on that side of zero, and otherwise "".
         """
+        if self.has_no_spread:
+            return ""
         return "above" if self.low > 0 else "below" if self.high < 0 else ""
 
 
@@ -97,21 +106,20 @@ def paired_difference(values: Values, baseline: Values, level: float = CONFIDENC
     both = np.isfinite(first) & np.isfinite(second)
     differences = first[both] - second[both]
     interval = compute_t_confidence_interval(differences, level)
-    return PairedDifference(
-        interval.mean, interval.low, interval.high, interval.count, _compute_t_test_p_value(differences)
-    )
+    p_value = _compute_t_test_p_value(differences)
+    return PairedDifference(interval.mean, interval.low, interval.high, interval.count, p_value)
 
 
 def _compute_t_test_p_value(differences: npt.NDArray[np.float64]) -> float:
-    """Return the two-sided p-value of the t-test that the mean is zero."""
+    """Return the two-sided p-value of the t-test that the mean is zero, or NaN if it is undefined."""
     from scipy.special import stdtr
 
     count = len(differences)
     if count < 2:
         return nan
     mean, spread = float(differences.mean()), float(differences.std(ddof=1))
-    if spread == 0:
-        return 1.0 if mean == 0 else 0.0
+    if spread <= ROUNDING * abs(mean):
+        return 1.0 if mean == 0 else nan
     return float(2 * stdtr(count - 1, -abs(mean) / (spread / sqrt(count))))
 
 

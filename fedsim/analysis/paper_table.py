@@ -1,7 +1,6 @@
 """Publication tables in LaTeX, Markdown and CSV, with one row per strategy and one column per metric.
 
-Each mean is rounded to the precision of its confidence interval. The best mean is bold only if the paired t-test over
-seeds finds it significantly better than every other strategy.
+The best mean is bold only if the paired t-test over seeds finds it significantly better than every other strategy.
 """
 
 from __future__ import annotations
@@ -9,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from math import floor, isfinite, log10
+from math import isfinite
 from textwrap import wrap
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +18,7 @@ from fedsim.analysis.paired_statistics import (
     compute_median_rounds_to_target,
     paired_difference,
 )
+from fedsim.analysis.tables import choose_digits
 from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.metrics.registry import format_unit, get_display_name
 from fedsim.metrics.validity import NOT_MEASURED
@@ -151,34 +151,18 @@ def find_significantly_best_strategy(comparison: Comparison, measure: Comparison
     return best if sides == {"above" if higher else "below"} else None
 
 
-def format_mean_and_half_width(mean: float, half: float) -> tuple[str, str]:
-    """Format the two numbers of "mean ± error": the error with two significant digits, the mean with as many decimals.
-
-    >>> format_mean_and_half_width(0.97214, 0.00351)
-    ('0.9721', '0.0035')
-    >>> format_mean_and_half_width(12345.6, 234.0)
-    ('12346', '234')
-    >>> format_mean_and_half_width(0.5, float("nan"))
-    ('0.5', '')
-    """
-    if not isfinite(half):
-        return f"{mean:.4g}", ""
-    if half == 0:
-        return f"{mean:.4g}", "0"
-    decimals = max(0, 1 - floor(log10(half)))
-    return f"{mean:.{decimals}f}", f"{half:.{decimals}f}"
-
-
-def _format_mean_and_interval_cell(interval: ConfidenceInterval, bold: bool, syntax: TableMarkupSyntax) -> str:
+def _format_mean_and_interval_cell(
+    interval: ConfidenceInterval, metric: str, bold: bool, syntax: TableMarkupSyntax
+) -> str:
     if not isfinite(interval.mean):
         return "–" if syntax is _MARKDOWN else "--"
-    size = floor(log10(abs(interval.mean))) if interval.mean else 0
-    power = size if not -3 <= size <= 5 else 0
-    mean, half = format_mean_and_half_width(interval.mean / 10.0**power, interval.half_width / 10.0**power)
+    digits = choose_digits(interval.mean, metric)
+    mean = digits.format_mantissa(interval.mean)
+    half = digits.format_mantissa(interval.half_width) if isfinite(interval.half_width) else ""
     mean = syntax.bold_format.format(mean) if bold else mean
     text = syntax.interval_format.format(mean, half) if half else mean
-    if power:
-        text = syntax.scientific_format.format(f"({text})" if half else text, power)
+    if digits.power:
+        text = syntax.scientific_format.format(f"({text})" if half else text, digits.power)
     return syntax.number_format.format(text)
 
 
@@ -202,7 +186,8 @@ def _format_header(comparison: Comparison, syntax: TableMarkupSyntax) -> list[st
 
 def _order_cells(comparison: Comparison, cells: list[str]) -> list[str]:
     names = ["strategy", *(measure.name for measure in comparison.measures), "rounds_to_target"]
-    return [cells[k] for k in sorted(range(len(cells)), key=lambda k: comparison._comes_last(names[k]))]
+    # For a reader, the sampling variance stays beside the bias.
+    return [cells[k] for k in sorted(range(len(cells)), key=lambda k: comparison._comes_last(names[k]) == 1)]
 
 
 def _format_column_title(title: str, arrow: str, syntax: TableMarkupSyntax) -> str:
@@ -216,16 +201,10 @@ def _build_strategy_rows(comparison: Comparison, syntax: TableMarkupSyntax) -> l
     winners = {measure.name: find_significantly_best_strategy(comparison, measure) for measure in comparison.measures}
     rows = []
     for label in comparison.labels:
-        intervals = {
-            measure.name: comparison.summaries[measure.name][label].interval for measure in comparison.measures
-        }
-        row = [
-            syntax.escape(comparison.format_strategy_label(label)),
-            *(
-                _format_mean_and_interval_cell(interval, label == winners[name], syntax)
-                for name, interval in intervals.items()
-            ),
-        ]
+        row = [syntax.escape(comparison.format_strategy_label(label))]
+        for measure in comparison.measures:
+            interval = comparison.summaries[measure.name][label].interval
+            row.append(_format_mean_and_interval_cell(interval, measure.metric, label == winners[measure.name], syntax))
         if comparison.target is not None:
             median, note = _format_rounds_to_target(comparison, label)
             row.append(syntax.number_format.format(median) + note if median else note)
@@ -251,11 +230,16 @@ def _format_caption(comparison: Comparison) -> str:
     averaged = f"; a run's final value is the mean of its last {last} evaluations" if last > 1 else ""
     units = describe_units_of_epsilon(run.get_summary_section("privacy") for run in comparison._results.runs.runs)
     caption = (
-        f"{name}: mean ± half the {CONFIDENCE_LEVEL:.0%} interval over {count} seed{'s' * (count > 1)}"
+        f"{name}: mean ± half the {CONFIDENCE_LEVEL:.0%} confidence interval over {count} seed{'s' * (count > 1)}"
         f"{averaged}{failed}.\n"
         f"Bold: better than every other strategy by the paired t-test over seeds at {1 - CONFIDENCE_LEVEL:.0%}."
     )
-    return "\n".join([caption, *units])
+    results, variance = comparison._results, []
+    for measure in comparison.measures:
+        if results.describe_averaging(measure.metric):
+            notes = [results.describe_mean(measure.metric), *results.list_notes(measure.metric)]
+            variance.append(" ".join(f"{measure.title.capitalize()}: {'; '.join(notes)}.".split()))
+    return "\n".join([caption, *variance, *units])
 
 
 def _format_tex_row(cells: list[str]) -> str:

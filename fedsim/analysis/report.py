@@ -34,7 +34,14 @@ from fedsim.analysis.run_grouping import (
     flatten_yaml,
 )
 from fedsim.analysis.run_set import RunSet
-from fedsim.analysis.tables import TextTable, format_mean_with_interval, format_number
+from fedsim.analysis.tables import (
+    MEAN_HEADING,
+    TextTable,
+    choose_digits,
+    format_difference_with_interval,
+    format_mean_with_interval,
+    format_number,
+)
 from fedsim.analysis.training_budgets import (
     TrainingBudgetCurves,
 )
@@ -93,8 +100,8 @@ class Report:
     def panels(self) -> list[MetricSubplot | ForestPlot]:
         """The report's subplots: the curves of every metric, and the differences to the baseline in the main metric."""
         subplots: list[MetricSubplot | ForestPlot] = [
-            MetricSubplot(title, curves, metric)
-            for metric, title in self.reported_metrics
+            MetricSubplot(self.results.get_curve_title(metric), curves, metric)
+            for metric, _ in self.reported_metrics
             if (curves := self.results.compute_bands(metric, "ci", 400))
         ]
         for metric, title in self.reported_metrics[:1]:
@@ -159,9 +166,10 @@ class Report:
         results = self.results
         if len(self.rows) == 1:  # A single run is reported even if it is unfinished.
             only = [
-                (title, f"{reduce_curve(curve, results.runs.define(metric).over_rounds):.4g}")
+                (title, choose_digits(value, metric).format(value))
                 for metric, title in self.reported_metrics
                 if (curve := results.read_curve(results.runs.runs[0], metric))
+                for value in [reduce_curve(curve, results.runs.define(metric).over_rounds)]
             ]
             return [TextTable("Results", ("", "last or mean value"), tuple(only)), *results.build_feature_tables()]
         return [
@@ -174,18 +182,23 @@ class Report:
         ]
 
     def _build_metric_table(self, metric: str, title: str) -> TextTable:
-        paired, rows = self.results.compare(metric), []
+        results, rows = self.results, []
+        paired, declaration = results.compare(metric), results.define(metric)
         for label, interval in paired.intervals.items():
             cells = ("baseline", "", "", "")
             if difference := paired.differences.get(label):
                 test = format_number(difference.p_value, ".2g"), format_number(paired.p_holm[label], ".2g")
-                cells = (format_mean_with_interval(difference), str(difference.count), *test)
-            rows.append((label, format_mean_with_interval(interval), str(len(paired.values[label])), *cells))
-        declaration = self.results.runs.define(metric)
-        period = "mean over rounds" if declaration.over_rounds == "mean" else "last evaluation"
+                cells = (format_difference_with_interval(difference, metric), str(difference.count), *test)
+            rows.append((label, format_mean_with_interval(interval, metric), str(len(paired.values[label])), *cells))
+        period = results.describe_mean(metric) if declaration.over_rounds == "mean" else "last evaluation"
         direction = f"; {declaration.better} is better" if declaration.better else ""
-        header = ("", "mean ± 95 %", "seeds", f"difference to {paired.baseline}", "pairs", "p", "p (Holm)")
-        return TextTable(f"{title} ({period}{direction})", header, tuple(rows))
+        header: tuple[str, ...] = ("", MEAN_HEADING, "seeds")
+        if results.is_tested(metric):
+            header += (f"difference to {paired.baseline}", "pairs", "p", "p (Holm)")
+        else:
+            direction = "; not ranked"
+        shown = tuple(row[: len(header)] for row in rows)
+        return TextTable(f"{title} ({period}{direction})", header, shown, tuple(results.list_notes(metric)))
 
     @cached_property
     def provenance_table(self) -> TextTable:

@@ -29,9 +29,11 @@ from fedsim.analysis.training_budgets import (
     add_time_and_update_count_plots,
     build_budget_curves,
 )
-from fedsim.metrics.declarations import select_metrics
-from fedsim.metrics.metric import Reduction
-from fedsim.metrics.registry import get_metric_bounds
+from fedsim.analysis.variance import AVERAGED, average_recent_rounds, describe_rounds, explain_estimates, is_estimate
+from fedsim.metrics.declarations import RANKED_ON_REQUEST, select_metrics
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.metric import Metric, Reduction
+from fedsim.metrics.registry import get_metric_bounds, get_metric_or_placeholder
 from fedsim.metrics.validity import is_global_model_untrained, is_measured
 from fedsim.store.queries import Series
 
@@ -119,6 +121,26 @@ class Results:
         runs = self.drawn[label].values()
         return not runs or any(is_measured(metric, run.row.summary) or self.read_curve(run, metric) for run in runs)
 
+    def define(self, metric: str, requested: Sequence[str] = ()) -> Metric:
+        """Return a metric as a default view treats it. Without a direction, it is neither ranked nor tested."""
+        declaration = self.runs.define(metric)
+        is_ranked = metric in requested or metric not in RANKED_ON_REQUEST
+        return declaration if is_ranked else replace(declaration, better=None)
+
+    def is_tested(self, metric: str, requested: Sequence[str] = ()) -> bool:
+        """Return False for a metric that has a direction in general, but not in this view."""
+        return self.define(metric, requested).better is not None or get_metric_or_placeholder(metric).better is None
+
+    def describe_mean(self, metric: str) -> str:
+        """Say over which rounds a table averages a metric."""
+        if metric.startswith("probe"):
+            return "mean over probes"
+        return describe_rounds(curve for label in self.groups for curve in self.read_curves(metric, label).values())
+
+    def list_notes(self, metric: str) -> list[str]:
+        """Return what a reader of a metric's table must know about it."""
+        return explain_estimates(self.summaries) if is_estimate(self.runs.define(metric)) else []
+
     def get_title(self, metric: str) -> str:
         """Return a metric's name, with a note if it was measured on training examples."""
         summaries = ({"judged": run.client_evaluation} for runs in self.groups.values() for run in runs)
@@ -128,6 +150,23 @@ class Results:
         """Return a run's (rounds, values), or None if the metric is not measured."""
         name = run.choose_metric(metric, any_data=self.any_data)
         return None if name is None else self.runs.read_curves([name]).get((run.row.run, name))
+
+    def read_drawn_curve(self, run: RecordedRun, metric: str) -> Series | None:
+        """Return a run's curve for a plot, which averages a metric whose single rounds are too noisy."""
+        curve = self.read_curve(run, metric)
+        return average_recent_rounds(curve) if curve and self.describe_averaging(metric) else curve
+
+    @cached_property
+    def _has_estimate(self) -> bool:
+        return is_estimate(self.runs.define(SAMPLING_VARIANCE))
+
+    def describe_averaging(self, metric: str) -> str:
+        """Say which rounds give a point of a metric's curve, unless it is one."""
+        return AVERAGED if metric == SAMPLING_VARIANCE and self._has_estimate else ""
+
+    def get_curve_title(self, metric: str) -> str:
+        """Return the title of a metric's plot."""
+        return ", ".join(filter(None, (self.get_title(metric), self.describe_averaging(metric))))
 
     def read_curves(self, metric: str, label: str, *, drawn: bool = False) -> dict[int, Series]:
         """Return the curves of a group's counted or drawn runs, by seed."""
@@ -152,8 +191,8 @@ class Results:
         With `smooth`, each point is the final value that a run would have had if it had ended there. The curve then
         ends at the table's number.
         """
-        curves = [*self.read_curves(metric, label, drawn=True).values()]
-        if smooth and self.runs.define(metric).over_rounds != "cumulative":
+        curves = [curve for run in self.drawn[label].values() if (curve := self.read_drawn_curve(run, metric))]
+        if smooth and self.runs.define(metric).over_rounds != "cumulative" and not self.describe_averaging(metric):
             curves = [_smooth(curve, self.last) for curve in curves]
         is_finished = bool(self.counted[label])
         band = compute_confidence_band(

@@ -23,10 +23,12 @@ from fedsim.analysis.frames import find_database_with_all_metrics, open_database
 from fedsim.analysis.run_grouping import IGNORED_SECTIONS, MAX_CACHED_LENGTH, SECTION_PATTERN, flatten_yaml
 from fedsim.analysis.run_result import SUCCESS_STATUSES
 from fedsim.analysis.study_plan import PlanEntry, read_plan
+from fedsim.analysis.variance import define_for_runs, is_estimate, scale_by_server_rate
 from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.metrics.client_scores import SHARED_TEST_SET
 from fedsim.metrics.declarations import read_declaration
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
 from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_definition
 from fedsim.metrics.validity import is_global_model_untrained, is_measured
@@ -426,7 +428,10 @@ class RunSet:
             yield None, [run for run in runs if run.row.run not in stored and not self.store]
 
     def read_curves(self, metrics: Iterable[str]) -> Mapping[RunMetricKey, Series]:
-        """Return the (rounds, values) of at least these metrics, by (run id, metric)."""
+        """Return the (rounds, values) of at least these metrics, by (run id, metric).
+
+        `sampling_variance` is multiplied by the square of the server's rate, so that methods can be compared.
+        """
         new = {*metrics} - self._read_metrics
         self._read_metrics |= new
         for store, runs in self.open_databases() if new else ():
@@ -435,6 +440,10 @@ class RunSet:
                 continue
             for run in runs:
                 self._curves |= {(run.row.run, name): curve for name, curve in _read_csv(run).items() if name in new}
+        if SAMPLING_VARIANCE in new and is_estimate(self.define(SAMPLING_VARIANCE)):
+            for key, row in {(run.row.run, SAMPLING_VARIANCE): run.row for run in self.runs}.items():
+                if key in self._curves:
+                    self._curves[key] = scale_by_server_rate(row, self._curves[key])
         return self._curves
 
     @cached_property
@@ -472,7 +481,8 @@ class RunSet:
 
     def define(self, metric: str) -> Metric:
         """Return a metric's declaration, also if only the runs know it."""
-        return read_declaration(metric, (run.row.summary for run in self.runs))
+        declaration = read_declaration(metric, (run.row.summary for run in self.runs))
+        return define_for_runs(declaration, (run.row for run in self.runs)) if is_estimate(declaration) else declaration
 
     def get_title(self, metric: str) -> str:
         """Return a metric's name for tables and figures."""

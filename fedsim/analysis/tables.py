@@ -8,7 +8,11 @@ from html import escape
 from math import isfinite
 from typing import Any
 
+from fedsim.analysis.digits import Digits
 from fedsim.analysis.paired_statistics import ConfidenceInterval, PairedDifference
+from fedsim.metrics.registry import get_metric_bounds
+
+MEAN_HEADING = "mean ± 95 % CI"
 
 
 @dataclass(frozen=True)
@@ -18,6 +22,7 @@ class TextTable:
     title: str
     header: tuple[str, ...]
     rows: tuple[tuple[str, ...], ...]
+    notes: tuple[str, ...] = ()
 
     def as_text(self) -> str:
         """Return the table as plain text with aligned columns, for a terminal."""
@@ -27,12 +32,13 @@ class TextTable:
             cells = [f"{cell:>{width}}" for cell, width in zip(row[1:], widths[1:], strict=True)]
             return "  ".join([f"  {row[0]:<{widths[0]}}", *cells]).rstrip()
 
-        return "\n".join([self.title, line(self.header), *map(line, self.rows)])
+        return "\n".join([self.title, line(self.header), *map(line, self.rows), *(f"  {n}" for n in self.notes)])
 
     def as_html(self) -> str:
         """Return the table as HTML. The text of every cell is escaped."""
         head = "".join(f"<th scope='col'>{escape(cell)}</th>" for cell in self.header)
         body = "".join("<tr>" + "".join(f"<td>{escape(cell)}</td>" for cell in row) + "</tr>" for row in self.rows)
+        body += "".join(f"<tr><td colspan='{len(self.header)}'>{escape(note)}</td></tr>" for note in self.notes)
         return f"<table><caption>{escape(self.title)}</caption><tr>{head}</tr>{body}</table>"
 
 
@@ -74,29 +80,31 @@ def build_final_values_caption(last: int, averaged: int) -> str:
     return f"mean of the last {averaged} evaluations" + (f", although {last} were requested" if averaged < last else "")
 
 
-def format_mean_with_interval(interval: ConfidenceInterval) -> str:
+def choose_digits(value: float, metric: str = "") -> Digits:
+    """Return the digits for a value of a metric that is not shown in percent."""
+    return Digits.choose(value, 1 if metric and get_metric_bounds(metric) == (0, 1) else None)
+
+
+def format_mean_with_interval(interval: ConfidenceInterval, metric: str = "") -> str:
     """Format a mean and its confidence interval as "mean ± half-width".
 
-    >>> nan = float("nan")
     >>> format_mean_with_interval(ConfidenceInterval(0.5, 0.4, 0.6, 5))
-    '0.5 ± 0.1'
-    >>> format_mean_with_interval(ConfidenceInterval(0.5, nan, nan, 1))
-    '0.5'
+    '0.500 ± 0.100'
     """
-    if not isfinite(interval.mean):
-        return "–"
-    return (
-        f"{interval.mean:.4g} ± {interval.half_width:.2g}" if isfinite(interval.half_width) else f"{interval.mean:.4g}"
-    )
+    digits = choose_digits(interval.mean, metric)
+    spread = f" ± {digits.format(interval.half_width)}" if isfinite(interval.half_width) else ""
+    return digits.format(interval.mean) + spread
 
 
-def format_difference_with_interval(difference: PairedDifference, form: str = ".3g") -> str:
-    """Format a mean difference and its confidence interval as "+mean [low, high]"."""
-    if not isfinite(difference.mean):
-        return "–"
-    if not isfinite(difference.low):
-        return f"{difference.mean:+{form}}"
-    middle = (
-        0.0 if abs(difference.mean) < 1e-9 * difference.half_width else difference.mean
-    )  # Show a rounding error as zero.
-    return f"{middle:+{form}} [{difference.low:+{form}}, {difference.high:+{form}}]"
+def format_difference_with_interval(difference: PairedDifference, metric: str = "") -> str:
+    """Format a mean difference and its confidence interval as "+mean [low, high]".
+
+    >>> format_difference_with_interval(PairedDifference(0.0652, 0.0146, 0.1158, 5, 0.02))
+    '+0.065 [+0.015, +0.116]'
+    """
+    numbers = difference.mean, difference.low, difference.high
+    digits = choose_digits(max(filter(isfinite, map(abs, numbers)), default=0.0), metric)
+    mean, low, high = (digits.format(number, "+") for number in numbers)
+    if difference.has_no_spread and low == high:
+        return f"{mean} (no spread)"
+    return f"{mean} [{low}, {high}]" if isfinite(difference.low) else mean

@@ -24,7 +24,13 @@ from fedsim.analysis.figures import ForestPlot, MetricSubplot
 from fedsim.analysis.paired_statistics import (
     Paired,
 )
-from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval, format_number
+from fedsim.analysis.tables import (
+    MEAN_HEADING,
+    TextTable,
+    format_difference_with_interval,
+    format_mean_with_interval,
+    format_number,
+)
 from fedsim.metrics.registry import (
     describe_if_higher_or_lower_is_better,
     get_display_name,
@@ -115,10 +121,10 @@ class TrainingBudgetCurves:
         for label, mean in paired.intervals.items():
             cells = ("baseline", "")
             if label != baseline:
-                difference = format_difference_with_interval(paired.differences[label], ".4g")
+                difference = format_difference_with_interval(paired.differences[label])
                 cells = (difference, format_number(paired.p_holm[label], ".2g"))
             rows.append((label, format_mean_with_interval(mean), f"{mean.count}/{len(seeds)}", *cells))
-        return TextTable(title, ("", "mean ± 95 %", "seeds", f"difference to {baseline}", "p (Holm)"), tuple(rows))
+        return TextTable(title, ("", MEAN_HEADING, "seeds", f"difference to {baseline}", "p (Holm)"), tuple(rows))
 
 
 def build_budget_curves(metric: str, labels: list[str], read: SeriesReader) -> list[TrainingBudgetCurves]:

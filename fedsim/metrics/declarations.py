@@ -10,8 +10,10 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import Any, get_args
 
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import RESULT, EvaluatedModel, Metric, Output, Reduction
 from fedsim.metrics.registry import METRICS, get_metric_or_placeholder, is_built_in_metric, is_custom_metric
+from fedsim.metrics.sampling_summary import get_section
 
 DECLARATIONS_KEY = "declared_metrics"
 _CUSTOM, _PER_CLIENT, _REQUESTED = "custom metrics", "per-client metrics", "requested metrics"
@@ -19,8 +21,11 @@ _COLUMN_ORDER = (
     "personal_*_mean", "test_accuracy", "test_*", "attack_success_rate", "attackers_mean", "attacker_weight",
     "skipped_steps", _CUSTOM, _PER_CLIENT, _REQUESTED, "node_accuracy_mean", "test_loss", "node_loss_mean", "distance",
     "consensus_distance", "update_variance", "probe_variance.this", "probe_bias2.this", "objective_tv",
+    "sampling_variance",
 )  # fmt: skip
 """The order of the columns that programs may rely on. Other built-in metrics follow by name."""
+RANKED_ON_REQUEST = frozenset({"update_variance"})
+"""The metrics that default views show without ranking them, because no strategy aims to improve them."""
 
 
 def is_shown(metric: Metric, output: Output) -> bool:
@@ -77,7 +82,13 @@ def record_declarations() -> dict[str, Any]:
 def read_declaration(name: str, summaries: Iterable[Any]) -> Metric:
     """Return a metric as these runs declared it. Summaries that were sent to a service can have any form."""
     metric = get_metric_or_placeholder(name)
-    for summary in () if is_built_in_metric(name) else summaries:
+    is_built_in = is_built_in_metric(name)
+    if is_built_in and name == SAMPLING_VARIANCE:
+        summaries = list(summaries)
+        # A run that has ended says whether the metric of this name is fedsim's.
+        if all(summaries) and summaries and not any(map(get_section, summaries)):
+            metric, is_built_in = Metric(name, "1", "a custom metric of the run", signed=True, shown_in=RESULT), False
+    for summary in () if is_built_in else summaries:
         better = _get(_get(summary, "better"), metric.name)
         if better in ("higher", "lower") and better != metric.better:
             metric = replace(metric, better=better)

@@ -239,6 +239,13 @@ def _add_group_routes(router: APIRouter, state: ServiceState) -> None:
         """Return a group's mean curve by metric, with a band of one standard deviation."""
         return JSONResponse(run_groups.build_row_curves(RunSet(state.store, state.store.runs(run)), metric, points))
 
+    @router.get("/groups/styles")
+    def group_styles(
+        run: Annotated[list[Name], Query(max_length=MAX_COMPARED_RUNS, description="The ids of the runs to draw")],
+    ) -> dict[str, int]:
+        """Return the number of each run's color and dash pattern, which its method has on every page."""
+        return run_groups.choose_run_styles(RunSet(state.store, state.store.runs(run)))
+
 
 def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:
     @router.get("/runs/{run}", responses=NOT_FOUND_ERROR)

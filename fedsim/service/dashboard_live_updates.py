@@ -11,8 +11,11 @@ from anyio.to_thread import run_sync
 from fastapi.sse import ServerSentEvent
 
 from fedsim.analysis.run_set import RunSet
+from fedsim.analysis.variance import AVERAGED, WINDOW, average_recent_rounds, is_estimate
 from fedsim.metrics.declarations import select_metrics
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
+from fedsim.metrics.registry import get_display_name
 from fedsim.metrics.tenths import is_tenth
 from fedsim.service.curve_downsampling import select_downsampled_indices
 from fedsim.service.run_comparison import to_json_list
@@ -40,7 +43,31 @@ def select_dashboard_metrics(store: Store, run: str) -> dict[str, Metric]:
 
 
 def _describe_charts(metrics: dict[str, Metric]) -> dict[str, dict[str, str]]:
-    return {metric.name: {"title": metric.display_name, "hint": metric.meaning} for metric in metrics.values()}
+    charts = {metric.name: {"title": metric.display_name, "hint": metric.meaning} for metric in metrics.values()}
+    if _has_estimate(metrics):
+        # One run's page shows the recorded values, not those times the server's rate.
+        hint = f"variance of the update over random cohorts, before the server's rate; {AVERAGED}"
+        charts[SAMPLING_VARIANCE] = {"title": get_display_name(SAMPLING_VARIANCE), "hint": hint, "averaged": AVERAGED}
+    return charts
+
+
+def _has_estimate(metrics: dict[str, Metric]) -> bool:
+    return SAMPLING_VARIANCE in metrics and is_estimate(metrics[SAMPLING_VARIANCE])
+
+
+def _read_curves(
+    store: Store, run: str, metrics: dict[str, Metric], after: dict[str, int]
+) -> dict[str, queries.Series]:
+    """Return each metric's values after its round in `after`, as the page draws them."""
+    wanted = {(run, name): after.get(name, -1) for name in metrics}
+    if _has_estimate(metrics):
+        wanted[run, SAMPLING_VARIANCE] -= WINDOW
+    curves = {name: curve for (_, name), curve in queries.read_metric_curves(store, wanted).items()}
+    if _has_estimate(metrics) and SAMPLING_VARIANCE in curves:
+        rounds, values = average_recent_rounds(curves.pop(SAMPLING_VARIANCE))
+        if (is_new := rounds > after.get(SAMPLING_VARIANCE, -1)).any():
+            curves[SAMPLING_VARIANCE] = rounds[is_new], values[is_new]
+    return curves
 
 
 def build_initial_run_page_data(store: Store, run: str, points: int) -> tuple[dict[str, Any], dict[str, int]]:
@@ -50,11 +77,11 @@ def build_initial_run_page_data(store: Store, run: str, points: int) -> tuple[di
     of a round.
     """
     metrics = select_dashboard_metrics(store, run)
-    curves = queries.read_metric_curves(store, {(run, name): -1 for name in metrics})
-    last_rounds = {name: int(rounds[-1]) for (_, name), (rounds, _) in curves.items()}
+    curves = _read_curves(store, run, metrics, {})
+    last_rounds = {name: int(rounds[-1]) for name, (rounds, _) in curves.items()}
     phases = queries.read_metric_means_over_rounds(store, run, PHASE_METRICS)
     return {
-        "series": {name: downsample_metric_curve(series, points) for (_, name), series in curves.items()},
+        "series": {name: downsample_metric_curve(series, points) for name, series in curves.items()},
         "phases": phases,
         "charts": _describe_charts(metrics),
     }, last_rounds
@@ -119,14 +146,12 @@ def _read_new_metric_values(
     store: Store, run: str, last_rounds: dict[str, int]
 ) -> tuple[dict[str, Any], dict[str, int]]:
     metrics = select_dashboard_metrics(store, run)
-    wanted = {(run, name): last_rounds.get(name, -1) for name in metrics}
-    curves = queries.read_metric_curves(store, wanted)
+    curves = _read_curves(store, run, metrics, last_rounds)
     new_points = {
-        name: {"round": rounds.tolist(), "value": to_json_list(values)}
-        for (_, name), (rounds, values) in curves.items()
+        name: {"round": rounds.tolist(), "value": to_json_list(values)} for name, (rounds, values) in curves.items()
     }
     content = {"series": new_points, "charts": _describe_charts(metrics)}
-    return content, {name: int(rounds[-1]) for (_, name), (rounds, _) in curves.items()}
+    return content, {name: int(rounds[-1]) for name, (rounds, _) in curves.items()}
 
 
 def _build_run_progress_payload(now: tuple[str, int, float]) -> dict[str, Any]:

@@ -9,6 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.analysis.confidence_bands import align_curves_by_round, choose_band
+from fedsim.analysis.digits import Digits
 from fedsim.analysis.main_table.formats import to_json
 from fedsim.analysis.main_table.model import TableOptions, build_table
 from fedsim.analysis.paired_statistics import (
@@ -18,6 +19,7 @@ from fedsim.analysis.paired_statistics import (
 )
 from fedsim.analysis.results import Results
 from fedsim.analysis.run_set import METHOD, RunSet, is_fraction, list_axes, shorten_key
+from fedsim.analysis.tables import choose_digits
 from fedsim.service.curve_downsampling import select_downsampled_indices
 from fedsim.store.database import Store
 from fedsim.store.queries import RunMetricKey, Series, finite_or_none
@@ -61,25 +63,59 @@ def build_comparison_data(
         | _downsample_curve(run.row.run, curve, spent, axis, points)
         for label, runs in results.groups.items()
         for run in runs
-        if (curve := results.read_curve(run, metric))
+        if (curve := results.read_drawn_curve(run, metric))
     ]
     if band == "auto":
         band = choose_band(min((len(runs) for runs in results.drawn.values() if len(runs) > 1), default=1))
-    styles = run_set.choose_styles(results.paper_names.values())
+    styles = choose_group_styles(results)
     bands = [
-        build_band(results, label, metric, axis, points, band) | {"title": title, "style": styles[title]}
+        build_band(results, label, metric, axis, points, band) | {"title": title, "style": styles[label]}
         for label, title in results.paper_names.items()
     ]
+    averaged, percent = results.describe_averaging(metric), _is_shown_in_percent(run_set, metric)
+    table = _build_comparison_table(results.compare(metric, "mean" if averaged else "final")) if rows else []
+    if averaged and not results.is_tested(metric):
+        table = [{"label": row["label"], "value": row["value"]} for row in table]
+    estimate = {"title": results.get_title(metric), "curves": averaged, "table": results.describe_mean(metric)}
     return {
         "metric": metric,
         "x": axis,
         "level": CONFIDENCE_LEVEL,
         "band": band,
-        "percent": _is_shown_in_percent(run_set, metric),
+        "percent": percent,
         "runs": curves,
         "groups": bands,
-        "table": _build_comparison_table(results.compare(metric, "final")) if rows else [],
+        "table": table,
+        "text": [_format_row(row, metric, percent) for row in table],
+        **({"averaged": estimate} if averaged else {}),
     }
+
+
+def choose_group_styles(results: Results) -> dict[str, int]:
+    """Return each group's curve style. Every page uses this, so that a method keeps its color."""
+    styles = results.runs.choose_styles(results.paper_names.values())
+    return {label: styles[title] for label, title in results.paper_names.items()}
+
+
+def _format_row(row: Mapping[str, Any], metric: str, percent: bool) -> dict[str, str]:
+    """Write a row's intervals as "mean [low, high]", with the digits of every other table."""
+    texts = {}
+    for key in ("value", "difference"):
+        interval = row.get(key, {})
+        numbers = [
+            interval[name] * (100 if percent else 1)
+            for name in ("mean", "low", "high")
+            if interval.get(name) is not None
+        ]
+        if not numbers:
+            continue
+        size = numbers[0] if key == "value" else max(map(abs, numbers))
+        digits = Digits.choose(size, 100) if percent else choose_digits(size, metric)
+        mean, *ends = map(digits.format, numbers)
+        texts[key] = f"{mean} [{', '.join(ends)}]" if ends else mean
+        if key == "difference" and ends and interval["p_value"] is None:
+            texts[key] = f"{mean} (no spread)"
+    return texts
 
 
 def _is_shown_in_percent(runs: RunSet, metric: str) -> bool:

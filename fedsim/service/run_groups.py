@@ -18,13 +18,16 @@ from typing import Any
 import numpy as np
 
 from fedsim.analysis.confidence_bands import compute_confidence_band
+from fedsim.analysis.digits import Digits
 from fedsim.analysis.results import Results
 from fedsim.analysis.run_set import METHOD, NO_VALUE, RecordedRun, RunSet, list_axes, shorten_key, sort_naturally
+from fedsim.analysis.variance import AVERAGED, is_estimate
 from fedsim.metrics.declarations import select_metrics
-from fedsim.metrics.registry import get_metric_bounds
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.registry import get_display_name, get_metric_bounds
 from fedsim.scenario.paper_names import format_setting
 from fedsim.service.curve_downsampling import select_downsampled_indices
-from fedsim.service.run_comparison import MAX_SETTING_COLUMNS, to_json_list
+from fedsim.service.run_comparison import MAX_SETTING_COLUMNS, choose_group_styles, to_json_list
 from fedsim.service.run_index import RunIndex
 from fedsim.store import queries
 from fedsim.store.search import RunFilter, find_runs
@@ -136,10 +139,20 @@ class RunList:
         last = {
             run: run.get_summary_section("final").get(name) if run.succeeded else None for run, name in names.items()
         }
+        if is_estimate(self._runs.define(metric)):
+            return [
+                _build_cell([self._read_mean_estimate(run) for run in runs], is_fraction=False) for runs in averaged
+            ]
         missing = {(run.row.run, names[run]): run for run, value in last.items() if value is None}
         last |= {missing[key]: value for key, value in queries.read_latest_metric_values(self._store, missing).items()}
         is_fraction = get_metric_bounds(metric)[1] == 1
         return [_build_cell([_to_number(last.get(run)) for run in runs], is_fraction) for runs in averaged]
+
+    def _read_mean_estimate(self, run: RecordedRun) -> float:
+        if run.row.summary:
+            return _to_number(run.get_summary_section(SAMPLING_VARIANCE).get("scaled_mean"))
+        curves = RunSet.from_runs(self._store, [run]).read_curves([SAMPLING_VARIANCE])
+        return next((float(values.mean()) for _, values in curves.values()), nan)
 
     @cached_property
     def _sample(self) -> RunSet:
@@ -163,7 +176,13 @@ class RunList:
             keys += ["study"] * (len({*self._studies.values()}) > 1)
         # A metric on the progress line, such as epsilon, is too important to leave out.
         headlines = select_metrics(table_metrics, "progress", self._metric_sources.define)
-        return [*keys, *(METRIC_PREFIX + name for name in (*table_metrics[:MAX_METRIC_COLUMNS], *headlines))]
+        metrics = list(table_metrics)
+        if {SAMPLING_VARIANCE, "update_variance"} <= {*metrics}:
+            metrics[metrics.index("update_variance")] = SAMPLING_VARIANCE
+        metrics = metrics[:MAX_METRIC_COLUMNS]
+        if SAMPLING_VARIANCE in metrics and "objective_tv" in table_metrics:
+            metrics.append("objective_tv")
+        return [*keys, *(METRIC_PREFIX + name for name in (*metrics, *headlines))]
 
     def _list_settings(self) -> list[dict[str, Any]]:
         """Return every key with some of its values, before `where` applies. Keys whose values differ come first."""
@@ -208,7 +227,8 @@ class RunList:
             metric = column.removeprefix(METRIC_PREFIX)
             cells: Sequence[Any]
             if metric != column:
-                titles.append(sources.get_title(metric))
+                declaration = self._runs.define(metric) if metric == SAMPLING_VARIANCE else sources.define(metric)
+                titles.append(get_display_name(metric, declaration) + ", mean over rounds" * is_estimate(declaration))
                 cells = self._summarize(page, metric)
             else:
                 is_unique = [*map(shorten_key, columns)].count(shorten_key(column)) == 1 and not column.endswith(
@@ -219,6 +239,8 @@ class RunList:
             for row, cell in zip(rows, cells, strict=True):
                 row["cells"].append(cell)
         metrics = {name: sources.define(name) for name in (*table_metrics, *sources.metrics)}
+        if SAMPLING_VARIANCE in metrics:  # Its title and direction depend on each run's server.
+            metrics[SAMPLING_VARIANCE] = self._runs.define(SAMPLING_VARIANCE)
         return {
             "num_runs": len(self._runs.runs),
             "num_rows": len(self._rows),
@@ -226,7 +248,9 @@ class RunList:
             "rows": rows,
             "settings": self._list_settings(),
             "metrics": [
-                {"name": name, "title": sources.get_title(name), "better": metric.better, "percent": metric.most == 1}
+                {"name": name, "title": get_display_name(name, metric), "better": metric.better}
+                | {"percent": metric.most == 1}
+                | ({"averaged": AVERAGED} if is_estimate(metric) else {})
                 for name, metric in metrics.items()
             ],
         }
@@ -237,8 +261,9 @@ def _build_cell(numbers: Sequence[float], is_fraction: bool) -> dict[str, Any]:
     if not len(values):
         return {"mean": None, "sd": None, "count": 0, "text": []}
     sd = float(values.std(ddof=1)) if len(values) > 1 else nan
-    # Percentages are rounded as in `fedsim table`. JavaScript would break some ties the other way.
-    text = [f"{(100 * values).mean():.1f}", f"{100 * sd:.1f}"] if is_fraction else [f"{values.mean():.4g}", f"{sd:.2g}"]
+    scale = 100 if is_fraction else 1
+    digits = Digits.choose(float(values.mean()), scale if is_fraction else None)
+    text = [digits.format(scale * float(values.mean())), digits.format(scale * sd)]
     mean = queries.finite_or_none(float(values.mean()))
     return {"mean": mean, "sd": queries.finite_or_none(sd), "count": len(values), "text": text[: len(values)]}
 
@@ -257,10 +282,17 @@ def build_row_curves(runs: RunSet, metrics: Sequence[str], points: int) -> dict[
     is_finished = all(run.succeeded for run in averaged)
     bands = {}
     for metric in metrics:
-        curves = [curve for run in averaged if (curve := results.read_curve(run, metric))]
+        curves = [curve for run in averaged if (curve := results.read_drawn_curve(run, metric))]
         band = compute_confidence_band(curves, is_finished=is_finished, kind="sd")
         band = band.clip_to_range(*get_metric_bounds(metric))
         kept = select_downsampled_indices(band.mean, points)
         arrays = {"round": band.rounds, "mean": band.mean, "low": band.low, "high": band.high}
         bands[metric] = {name: to_json_list(array[kept]) for name, array in arrays.items()}
     return bands
+
+
+def choose_run_styles(runs: RunSet) -> dict[str, int]:
+    """Return the curve style of each run, as the page that compares these runs has it."""
+    results = Results.from_repeats(runs)
+    styles = choose_group_styles(results)
+    return {run.row.run: styles[label] for label, members in results.groups.items() for run in members}

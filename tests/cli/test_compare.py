@@ -39,12 +39,12 @@ def test_tables_show_means_paired_differences_and_rounds_to_target(
     assert lines[0].startswith("seed 3  fedavg  completed  test loss ")
     assert len([line for line in lines if line.startswith("seed ")]) == 9
     table = lines.index("test loss (last round; lower is better)")
-    assert " ".join(lines[table + 1].split()) == "mean ± 95 % difference to fedavg p p (Holm)"
+    assert " ".join(lines[table + 1].split()) == "mean ± 95 % CI difference to fedavg p p (Holm)"
     assert lines[table + 2].split()[0] == "fedavg"
     assert lines[table + 2].endswith("baseline")
     assert lines[table + 3].split()[0] == "fedstale:beta=0.3"
     assert any(line.startswith("rounds until distance to the optimum is at most 0.5") for line in lines)
-    assert any(line.startswith("update variance over the cohort") for line in lines)
+    assert any(line.startswith("spread of client updates") for line in lines)
 
 
 def test_compare_defaults_to_the_strategies_in_the_file(

@@ -43,9 +43,9 @@ def test_seeds_are_averaged_at_equal_times_and_not_in_equal_rounds():
     np.testing.assert_allclose([curve.low, curve.high], [curve.rounds / 100] * 2, atol=1e-12)
     assert (time.max_budget_reached_by_all_runs, updates.max_budget_reached_by_all_runs) == (40, 10)
     # After 10 updates, the seeds of `rounds` are at 20 and 60 seconds, and those of `steps` at 10.
-    assert [row[1].split()[0] for row in updates.tabulate_at_equal_budget("rounds").rows] == ["0.4", "0.1"]
+    assert [row[1].split()[0] for row in updates.tabulate_at_equal_budget("rounds").rows] == ["0.400", "0.100"]
     costs = time.tabulate_cost_to_target("rounds", 0.45).rows
-    assert [(row[1].split()[0], row[2]) for row in costs] == [("60", "1/2"), ("45", "2/2")]
+    assert [(row[1].split()[0], row[2]) for row in costs] == [("60.0", "1/2"), ("45.0", "2/2")]
 
 
 def test_runs_of_very_different_lengths_are_not_drawn_over_rounds():

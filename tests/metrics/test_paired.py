@@ -78,9 +78,9 @@ def test_equal_runs_have_zero_difference() -> None:
     assert (found.mean, found.low, found.high, found.p_value, found.sign_if_significant) == (0.0, 0.0, 0.0, 1.0, "")
 
 
-def test_constant_difference_has_p_value_zero() -> None:
+def test_constant_difference_has_no_p_value() -> None:
     found = paired_difference([2.0, 3.0], [1.0, 2.0])
-    assert (found.mean, found.p_value, found.sign_if_significant) == (1.0, 0.0, "above")
+    assert (found.mean, found.has_no_spread, found.sign_if_significant) == (1.0, True, "")
 
 
 def test_a_difference_of_one_seed_has_no_verdict() -> None:
@@ -117,7 +117,7 @@ def test_a_target_that_is_never_reached_is_censored_at_the_last_round() -> None:
     ("ours", "theirs", "times", "expected"),  # mean, low, high, p
     [
         ([10, 10], [10, 10], 1, (0, -9, 9, 1)),
-        ([10, 10], [20, 20], 1, (-10, -19, -1, 0)),
+        ([10, 10], [20, 20], 1, (-10, -19, -1, nan)),
         ([20, 20], [10, 10], 3, (-10, -19, 17, 1)),  # 11 to 20 less 30, to 20 less 3
         ([10], [20], 1, (-10, nan, nan, nan)),
     ],

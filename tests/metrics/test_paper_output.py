@@ -80,7 +80,7 @@ def test_the_lowest_loss_is_the_best(tmp_path: Path) -> None:
 
 def test_rounding_error_gives_no_interval(tmp_path: Path) -> None:
     found = compared(tmp_path, {"a": [4 / 3, 4 / 3, 4 / 3 + 4e-16]}, metric="test_loss")
-    assert "| a | 1.333 ± 0 |" in format_comparison_as_markdown(found)
+    assert "| a | 1.33 ± 0.00 |" in format_comparison_as_markdown(found)
 
 
 def test_table_shows_seed_counts_if_values_are_missing(tmp_path: Path) -> None:
@@ -109,7 +109,7 @@ def test_variances_and_biases_are_means_over_rounds_whatever_their_tag(metric: s
 def test_one_seed_makes_nothing_bold(tmp_path: Path) -> None:
     found = compared(tmp_path, {label: values[:1] for label, values in CLEAR.items()})
     assert find_significantly_best_strategy(found, found.measures[0]) is None
-    assert "$0.7$" in format_comparison_as_latex(found)
+    assert "$0.700$" in format_comparison_as_latex(found)
 
 
 def test_failed_strategy_gets_a_dash_and_is_not_compared(tmp_path: Path) -> None:

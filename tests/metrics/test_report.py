@@ -107,7 +107,7 @@ def test_settings_table_lists_differences_first(report: Report) -> None:
 
 def test_report_has_curves_and_paired_differences(report: Report) -> None:
     assert [panel.title for panel in report.panels] == [
-        "test accuracy", "test loss", "test accuracy: paired difference to fedavg", "update variance over the cohort",
+        "test accuracy", "test loss", "test accuracy: paired difference to fedavg", "spread of client updates",
     ]  # fmt: skip
     forest = report.panels[2]
     assert isinstance(forest, ForestPlot)
@@ -153,9 +153,9 @@ def test_single_run_has_a_report(tmp_path: Path) -> None:
         found = build_report(store, store.runs())
         assert found.title == "toy"
         assert [panel.title for panel in found.panels] == [
-            "test accuracy", "test loss", "update variance over the cohort",
+            "test accuracy", "test loss", "spread of client updates",
         ]  # fmt: skip
-        assert found.tables[0].rows[0] == ("test accuracy", "0.5")
+        assert found.tables[0].rows[0] == ("test accuracy", "0.500")
         assert len(found.tables) == 1, "nothing is tested of one number"
         assert found.to_png().startswith(b"\x89PNG")
 

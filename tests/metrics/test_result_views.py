@@ -72,7 +72,7 @@ def test_a_metric_in_one_file_reaches_every_output(capsys):
     with Store("runs/fedsim.db") as store:
         (row,) = store.runs()
         report = dict(build_report(store, [row]).tables[0].rows)
-        assert (title in report, report["number"], "hidden" in report) == (True, "2", False)
+        assert (title in report, report["number"], "hidden" in report) == (True, "2.00", False)
         page, _ = build_initial_run_page_data(store, row.run, 10)
         assert page["series"]["sparsity"]["value"][-1] == row.summary["final"]["sparsity"]
         assert (page["charts"]["sparsity"]["title"], "hidden" in page["series"]) == (title, False)
@@ -105,7 +105,7 @@ def test_a_paper_has_the_same_values_in_its_table_and_its_figures(rounds, last):
     with Store("fedsim.db") as store:
         for k, (data, method, seed) in enumerate(product(("digits", "letter"), gains, (1, 2))):
             text = json.dumps({"data": {"dataset": data}, "strategy": {"name": method}, "rounds": rounds})
-            level = 0.2 + gains[method] + seed / 100 + 0.5 * (data == "digits")
+            level = 0.2 + gains[method] * (1 + seed / 100) + seed / 100 + 0.5 * (data == "digits")
             curve = [evaluated(f"r{k}", r, level + r % 7 / 100) for r in range(rounds + 1)]
             start = replace(run_started(f"r{k}", strategy=method, seed=seed), scenario=text)
             store.write([start, *curve, RunEnded(run=f"r{k}", status="completed")])

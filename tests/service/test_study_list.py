@@ -126,7 +126,7 @@ def test_a_view_made_with_the_keyboard_survives_a_reload(site, page):
     expect(rows.locator(".setting")).to_have_text(["2", MARKUP, "0.1", MARKUP])
     assert find_accessibility_problems(page) == []
     page.keyboard.press("Escape")
-    heading = page.get_by_role("button", name="update variance")
+    heading = page.get_by_role("button", name="spread of client updates")
     heading.press("Enter")
     expect(rows.locator(".setting").first).to_have_text("0.1")
     expect(heading).to_be_focused()

@@ -34,6 +34,7 @@ from fedsim.analysis.run_set import (
     shorten_key,
 )
 from fedsim.analysis.run_sources import read_run_folders
+from fedsim.analysis.variance import AVERAGED, is_estimate
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import get_metric_bounds
 from fedsim.metrics.validity import is_global_model_untrained
@@ -228,6 +229,9 @@ class MetricCurvesFigure:
         averaged = "last evaluation" if self._x_key else ""
         if (last := Measure(self.runs, metric, self.config.smooth).last) > 1:
             averaged = f"mean of the last {last} evaluations"
+        if is_estimate(self.runs.define(metric)):
+            averaged = Measure(self.runs, metric, self.config.smooth).description if self._x_key else AVERAGED
+            averaged = averaged.removeprefix("as the ")
         notes = self._describe_stand_ins(metric, {label for subplot in subplots for label in subplot.curves})
         return [replace(subplot, x=self._x_options, y=y, averaged=averaged, notes=notes) for subplot in subplots]
 

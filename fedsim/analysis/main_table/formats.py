@@ -7,15 +7,16 @@ import io
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from itertools import groupby
-from math import floor, isfinite, log10
+from math import isfinite
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.main_table.model import WORSE, Cell, MainTable
+from fedsim.analysis.digits import Digits
+from fedsim.analysis.main_table.model import WORSE, Cell, Column, MainTable
 from fedsim.analysis.main_table.values import UNREACHED
 from fedsim.analysis.paper_table import escape_latex, escape_markdown, fit_tabular_to_line
 from fedsim.analysis.run_set import METHOD, format_key_value, shorten_key
-from fedsim.analysis.tables import TextTable
+from fedsim.analysis.tables import TextTable, choose_digits
 from fedsim.core import ScenarioError
 from fedsim.metrics.csv_escaping import escape_spreadsheet_formula
 from fedsim.system.terminal import escape_control_characters
@@ -45,17 +46,14 @@ class CellText:
         return f"{mean}{spread}{escape(self.mark)}" + (f" ({escape(self.note)})" if self.note else "")
 
 
-def _choose_number_format(table: MainTable, index: int) -> str:
-    """Return one format for all columns of a measure, with three or four significant digits by default."""
-    column = table.columns[index]
+def _choose_digits(table: MainTable, column: Column, mean: float) -> Digits:
     if table.options.digits is not None:
-        return f".{table.options.digits}f"
-    if column.scale == 100 or column.measure.target is not None:
-        return ".1f"
-    same = [k for k, other in enumerate(table.columns) if other.measure == column.measure]
-    sizes = [abs(row[k].mean) for row in table.cells for k in same if isfinite(row[k].mean) and row[k].mean]
-    power = floor(log10(min(sizes, default=1)))
-    return f".{max(0, 2 - power)}f" if power >= -3 and max(sizes, default=1) < 1e7 else ".2e"
+        return Digits(table.options.digits)
+    if column.measure.target is not None:
+        return Digits(1)
+    if column.scale == 100:
+        return Digits.choose(mean, 100)
+    return choose_digits(mean, column.measure.metric)
 
 
 def describe_problems(cell: Cell) -> str:
@@ -69,14 +67,15 @@ def describe_problems(cell: Cell) -> str:
     return ", ".join(notes)
 
 
-def _format_cell(table: MainTable, cell: Cell, form: str) -> CellText:
+def _format_cell(table: MainTable, column: Column, cell: Cell) -> CellText:
     speedup = f"{cell.speedup:.1f}×" if isfinite(cell.speedup) else ""
     note = ", ".join(filter(None, (speedup, describe_problems(cell))))
     if not cell.values:
         return CellText(note=note)
+    digits = _choose_digits(table, column, cell.mean)
     return CellText(
-        mean=(">" if cell.problems[UNREACHED] else "") + format(cell.mean, form),
-        spread=format(cell.spread, form) if isfinite(cell.spread) else "",
+        mean=(">" if cell.problems[UNREACHED] else "") + digits.format(cell.mean),
+        spread=digits.format(cell.spread) if isfinite(cell.spread) else "",
         mark=(WORSE if cell.is_worse else "*") * (table.options.marks and cell.is_significant)
         + "†" * bool(cell.stand_in),
         note=note,
@@ -85,10 +84,8 @@ def _format_cell(table: MainTable, cell: Cell, form: str) -> CellText:
 
 
 def _format_cells(table: MainTable) -> list[list[CellText]]:
-    first = {column.measure: index for index, column in enumerate(table.columns)}
-    forms = {measure: _choose_number_format(table, index) for measure, index in first.items()}
     rows = [
-        [_format_cell(table, cell, forms[column.measure]) for column, cell in zip(table.columns, row, strict=True)]
+        [_format_cell(table, column, cell) for column, cell in zip(table.columns, row, strict=True)]
         for row in table.cells
     ]
     for row, rank in zip(rows, table.mean_ranks if table.options.rank else (), strict=False):

@@ -31,6 +31,7 @@ from fedsim.analysis.run_set import (
     pick_run_per_seed,
 )
 from fedsim.analysis.run_sources import MISSING
+from fedsim.analysis.variance import explain_estimates, is_estimate
 from fedsim.core import ScenarioError
 from fedsim.metrics.client_scores import SHARED_TEST_SET
 from fedsim.privacy.description import describe_units_of_epsilon
@@ -196,6 +197,9 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
     baseline = _compare_rivals(table, groups)
     table.notes.extend(_describe_table(table, expected, baseline))
     table.notes.extend(describe_units_of_epsilon(run.get_summary_section("privacy") for run in runs.runs))
+    if any(is_estimate(runs.define(measure.metric)) for measure in measures):
+        summaries = {name: [run.row.summary for run in members] for (name,), members in runs.group([METHOD]).items()}
+        table.notes.extend(f"Sampling variance: {note}." for note in explain_estimates(summaries))
     if repeats := sum(len(groups[place]) - len(seeds) for place, seeds in picked.items()):
         table.notes.append(f"Left out: {repeats} runs that repeat a seed.")
     table.notes.extend(runs.describe_earlier_runs(keys))
@@ -308,7 +312,7 @@ def _compare_rivals(table: MainTable, groups: Mapping[Coordinates, Sequence[Reco
     for (measure, _), rivals in contests.items():
         comparable = {name: cell for name, cell in rivals.items() if cell.stand_in in ("", SHARED_TEST_SET)}
         _rank_cells([*comparable.values()], measure.better)
-        if baseline in comparable:
+        if baseline in comparable and (measure.better or not is_estimate(measure.runs.define(measure.metric))):
             _test_against(baseline, comparable, measure)
     unequal = {key for runs in members.values() for key in list_differing_keys(runs)} - {*keys}
     if unequal := {key for key in unequal if key.partition(".")[0] in _SHARED_SECTIONS}:

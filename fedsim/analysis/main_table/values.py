@@ -14,6 +14,7 @@ from fedsim.analysis.paired_statistics import RoundsToTarget, rounds_to_target
 from fedsim.analysis.per_client import note_training_examples
 from fedsim.analysis.results import reduce_curve
 from fedsim.analysis.run_set import RecordedRun, RunSet
+from fedsim.analysis.variance import describe_rounds, is_estimate
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import check_target_in_metric_range, get_display_name, get_metric_or_placeholder
 from fedsim.metrics.validity import NOT_MEASURED
@@ -111,6 +112,11 @@ class Measure:
         return self.direction if self.target is None else "lower"
 
     @cached_property
+    def averages_rounds(self) -> bool:
+        """Whether the number is a mean over all rounds, because one round's value is too noisy."""
+        return self.last == 1 and self.target is None and is_estimate(self.runs.define(self.metric))
+
+    @cached_property
     def title(self) -> str:
         """The heading of the measure's columns."""
         name = self.runs.get_title(self.metric)
@@ -123,7 +129,11 @@ class Measure:
         """Which part of a run the number describes, for a caption."""
         if self.target is not None:
             return "in the first evaluation that reaches it"
+        if self.averages_rounds and self.budget is None:
+            curves = (self._read_curve(run, self.metric) for run in self.runs.runs)
+            return f"as the {describe_rounds(filter(None, curves))}"
         averaged = f"as the mean of the last {self.last} evaluations " if self.last > 1 else ""
+        averaged = "as the mean of all rounds " if self.averages_rounds else averaged
         # Bytes are recorded per round, and must not be mistaken for a total.
         when = "in" if get_metric_or_placeholder(self.metric).is_summable_over_rounds else "after"
         if self.budget is None:
@@ -154,6 +164,10 @@ class Measure:
             reached = rounds_to_target(rounds.tolist(), values, self.target, higher_is_better=higher)
             return Sample(reached.round, UNREACHED if reached.censored else "", stand_in, reached)
         problem = ""
+        if self.averages_rounds and self.budget is not None and self.budget[0] == "round":
+            # The last round before the limit may have had too few participants.
+            kept = values[rounds <= self.budget[1]]
+            return self._build_sample(float(kept.mean()), "", "") if len(kept) else Sample(problem=NOT_MEASURED)
         if self.budget is not None:
             axis, limit = self.budget
             spent = self._measure_spending(run, axis, rounds)
@@ -169,7 +183,8 @@ class Measure:
         trained = values[rounds > 0] if rounds[-1] > 0 else values
         if len(trained) < self.last:
             problem = problem or f"with only {len(trained)} evaluations"
-        return self._build_sample(reduce_curve((rounds, values), "final", self.last), problem, stand_in)
+        value = reduce_curve((rounds, values), "mean" if self.averages_rounds else "final", self.last)
+        return self._build_sample(value, problem, stand_in)
 
     @staticmethod
     def _build_sample(value: float, problem: str, stand_in: str) -> Sample:

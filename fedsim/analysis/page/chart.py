@@ -14,6 +14,7 @@ import numpy.typing as npt
 from fedsim.analysis.confidence_bands import ConfidenceBand
 from fedsim.analysis.figures import ForestPlot, MetricSubplot
 from fedsim.analysis.page.axis import ChartAxis
+from fedsim.analysis.tables import format_difference_with_interval, format_number
 from fedsim.metrics.registry import get_metric_or_placeholder
 
 NUM_CURVE_STYLES = 8
@@ -86,9 +87,7 @@ def render_forest_plot(panel: ForestPlot, labels: Mapping[str, int]) -> str:
         )
         bar = f'<i class="bar" style="left:{low:.2f}%;width:{high - low:.2f}%"></i>' if np.isfinite(high - low) else ""
         dot = f'<b class="{"full" if difference.sign_if_significant else "open"}" style="left:{mean:.2f}%"></b>'
-        description = (
-            f"{difference.mean:.4g} [{difference.low:.4g}, {difference.high:.4g}], p = {difference.p_value:.3g}"
-        )
+        description = f"{format_difference_with_interval(difference)}, p = {format_number(difference.p_value, '.2g')}"
         rows.append(f'<li class="c{k}" title="{escape(description)}"><span>{escape(label)}</span>{bar}{dot}</li>')
     ticks = "".join(
         f'<span class="x" style="left:{100 * position:.2f}%">{text}</span>' for position, text in x.compute_ticks(5)

@@ -32,7 +32,8 @@ class HtmlReportSection:
         )
         html = f"<table><thead><tr>{head}</tr></thead><tbody>{''.join(rows)}</tbody></table>"
         attributes = f'class="wide" tabindex="0" role="region" aria-label="{escape(table.title)}"'
-        return cls(table.title, f"<div {attributes}>{html}</div>", folded)
+        notes = "".join(f"<p>{escape(note)}</p>" for note in table.notes)
+        return cls(table.title, f"<div {attributes}>{html}</div>{notes}", folded)
 
     @property
     def anchor(self) -> str:

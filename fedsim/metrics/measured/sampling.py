@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Metric
+from fedsim.metrics.metric import RESULT, Metric
 
 SAMPLING_VARIANCE = "sampling_variance"
 """The name of the metric, and of the section of a run's summary that says what it assumes or why it is missing."""
@@ -15,7 +15,7 @@ METRICS = (
         "server's learning rate, and without the server's privacy noise",
         "lower",
         ("sampling",),
-        shown_in=("terminal",),
+        shown_in=RESULT,
         over_rounds="mean",
     ),
 )

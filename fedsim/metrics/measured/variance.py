@@ -22,10 +22,10 @@ METRICS = (
     Metric(
         "update_variance",
         "norm^2",
-        "mean squared distance of the participants' updates from their average update",
+        "spread of the participants' updates: their mean squared distance from their average",
         "lower",
         SERVER,
-        title="update variance over the cohort",
+        title="spread of client updates",
         shown_in=("table", "chart"),
         over_rounds="mean",
     ),

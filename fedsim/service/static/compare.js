@@ -1,7 +1,7 @@
 // The comparison page: curves, bands over seeds, and paired differences.
 import { Chart, band, line, lineSample } from "./charts.js";
 import { fetchJson, errorNotice, h, showConnectionState, buildQuery } from "./dom.js";
-import { addTitles, metricName, formatNumber, metricTitle, valueFormat } from "./format.js";
+import { addTitles, capitalize, metricName, formatNumber, metricTitle, valueFormat } from "./format.js";
 import { selectedRuns } from "./list.js";
 import { resultsTable } from "./results.js";
 
@@ -88,10 +88,10 @@ export function showCompare(main, params) {
       chips.replaceChildren(...result.groups.map((group) => chip(group, remove)));
       baseline.replaceChildren(...result.groups.map((group) => h("option", { value: group.label }, group.title)));
       baseline.parentElement.hidden = result.groups.length < 2;
-      chart.heading.textContent = metricTitle(view.metric);
+      chart.heading.textContent = result.averaged ? capitalize(result.averaged.title) : metricTitle(view.metric);
       const noMetric = result.runs.length ? "" : "None of these runs reports this metric. ";
       const noAxis = result.runs.length && result.runs.every((run) => run.x.every((x) => x === null)) ? "None of these runs reports the values for this x axis; choose another. " : "";
-      chart.hint.textContent = noMetric + noAxis + (several && view.seeds ? `mean over seeds${result.band === "none" ? "" : `; band: ${BANDS[result.band]}`}` : "");
+      chart.hint.textContent = noMetric + noAxis + (result.averaged ? `${result.averaged.curves}${several && view.seeds ? "; " : ""}` : "") + (several && view.seeds ? `mean over seeds${result.band === "none" ? "" : `; band: ${BANDS[result.band]}`}` : "");
       chart.refresh();
       table.replaceChildren(...differences(result, view));
     }
@@ -139,13 +139,13 @@ function chip(group, remove) {
 
 function differences(result, view) {
   if (!result.table.length) return [h("h2", {}, "Differences"), h("p", { className: "quiet" }, "No results to compare yet.")];
-  const { text: format, unit } = valueFormat(result.percent);
-  const formatInterval = (found) => (found && found.mean !== null ? `${format(found.mean)}${found.low !== null ? ` [${format(found.low)}, ${format(found.high)}]` : ""}` : "–");
-  const heads = ["", `Final ${metricName(view.metric)}${unit}`, "Seeds", `Difference from ${result.groups[0].title}`, "Paired seeds", "p-value", "p-value (Holm)", ""];
+  const { unit } = valueFormat(result.percent);
+  const subject = result.averaged ? `${capitalize(result.averaged.title)}, ${result.averaged.table}` : `Final ${metricName(view.metric)}${unit}`;
+  const heads = ["", subject, "Seeds", `Difference from ${result.groups[0].title}`, "Paired seeds", "p-value", "p-value (Holm)", ""];
   const rows = result.table.map((row, k) => {
     const found = row.difference;
     const verdict = { above: "▲ above", below: "▼ below" }[found?.verdict] ?? "";
-    const cells = [formatInterval(row.value), String(row.value.count), found ? formatInterval(found) : "baseline", found ? String(found.count) : "", found ? formatNumber(found.p_value, 3) : "", found ? formatNumber(found.p_holm, 3) : ""];
+    const cells = [result.text[k].value ?? "–", String(row.value.count), found ? (result.text[k].difference ?? "–") : k ? "not ranked" : "baseline", found ? String(found.count) : "", found ? formatNumber(found.p_value, 2) : "", found ? formatNumber(found.p_holm, 2) : ""];
     return h("tr", {}, h("th", { scope: "row" }, result.groups[k].title), cells.map((cell) => h("td", { className: "num" }, cell)), h("td", { className: "verdict" }, verdict));
   });
   const title = h("header", {}, h("h2", {}, "Paired differences"));

@@ -18,10 +18,10 @@ export function formatMetricValue(metric, value) {
   return metric.includes("accuracy") ? `${(100 * value).toFixed(1)} %` : formatNumber(value, 3);
 }
 
-// The format of a compared metric, for the chart (as d3 formats) and for the tables.
+// The format of a compared metric: d3 formats for the chart, and the unit for a heading.
 export function valueFormat(percent) {
-  if (percent) return { axis: { tickformat: ".1~%" }, hover: ".1%", unit: " (%)", text: (value) => (value === null ? "–" : (100 * value).toFixed(1)) };
-  return { axis: {}, hover: ".3~g", unit: "", text: (value) => formatNumber(value, 3) };
+  if (percent) return { axis: { tickformat: ".1~%" }, hover: ".1%", unit: " (%)" };
+  return { axis: {}, hover: ".3~g", unit: "" };
 }
 
 export function seconds(value) {
@@ -66,7 +66,8 @@ export function metricName(metric) {
   return tag.length && tag[0] !== "this" ? `${label}, ${tag.join(".")}` : label;
 }
 
-export const metricTitle = (metric) => metricName(metric).replace(/^./, (first) => first.toUpperCase());
+export const capitalize = (text) => text.replace(/^./, (first) => first.toUpperCase());
+export const metricTitle = (metric) => capitalize(metricName(metric));
 
 const NO_UPDATE_S = 120;
 const SHAPES = {

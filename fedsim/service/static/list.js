@@ -28,10 +28,15 @@ export function showList(main, params) {
   if (!params.size) view.pick = selectedRuns.get();
   const expanded = new Set();
   let list = null;
+  let styles = {}; // the curves' styles, by the first run of each row
   let latestRequest = 0;
   let closed = false;
   const controls = listControls(view, change);
-  const charts = listCharts(view, change, MAX_COMPARED_RUNS);
+  const charts = listCharts(view, change, MAX_COMPARED_RUNS, (chosen) => {
+    if (JSON.stringify(chosen) === JSON.stringify(styles)) return;
+    styles = chosen;
+    if (!closed) show();
+  });
   const compare = h("button", { type: "button", className: "primary", id: "compare-chosen", disabled: true, onclick: openComparison }, "Compare");
   const clear = h("button", { type: "button", hidden: true, onclick: () => change({ pick: [] }) }, "Clear selection");
   const all = h("button", { type: "button", id: "select-all", title: "Select all runs that match the filter", onclick: () => selectAll().catch(showError) }, "Select all");
@@ -74,7 +79,7 @@ export function showList(main, params) {
     const picked = view.pick.length;
     controls.update(list);
     const drawn = charts.update(list);
-    redraw(container, list.rows.length ? listTable(list, view, { drawn, expanded, change }) : empty(view));
+    redraw(container, list.rows.length ? listTable(list, view, { drawn, styles, expanded, change }) : empty(view));
     redraw(pager, ...pages(list.num_rows, Number(view.offset), change));
     const counts = `${count(list.num_runs, "run")} in ${count(list.num_rows, "row")}; last values as mean ± standard deviation`;
     if (summary.textContent !== counts) summary.textContent = counts;

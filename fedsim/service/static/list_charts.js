@@ -6,9 +6,9 @@ import { describeRow } from "./list_table.js";
 import { participationPanel } from "./panels.js";
 
 const DEFAULT_CURVES = 8;
-const VARIANCES = ["probe_variance.this", "update_variance", "consensus_distance", "train_loss"];
+const VARIANCES = ["sampling_variance", "probe_variance.this", "consensus_distance", "update_variance", "train_loss"];
 
-export function listCharts(view, change, maxRuns) {
+export function listCharts(view, change, maxRuns, onStyles) {
   const latest = { curves: [], y: {}, variance: {}, blocks: { rounds: [], clients: [], share: [] } };
   let replies = new Map();
   let shownKey = "";
@@ -22,13 +22,13 @@ export function listCharts(view, change, maxRuns) {
   const node = h("div", { className: "panels overview", hidden: true }, Object.values(charts).map((chart) => chart.node));
 
   function curveChart(title, slot, log) {
-    const curves = () => latest.curves.map(({ label, bands }) => ({ label, ...bands[latest[slot].name] }));
+    const curves = () => latest.curves.map(({ label, style, bands, standsIn }) => (slot === "variance" && standsIn ? { label: `${label} (consensus distance)`, style, ...bands.consensus_distance } : { label, style, ...bands[latest[slot].name] }));
     const rows = () => [["group", "round", "mean", "low", "high"], ...curves().flatMap((c) => c.round.map((round, k) => [c.label, round, c.mean[k], c.low[k], c.high[k]]))];
     return new Chart({ title, log, file: `fedsim-${title.toLowerCase()}`, rows, hasOutsideLegend: true }, () => {
       const format = valueFormat(latest[slot].percent);
-      const bands = curves().flatMap((c, k) => (c.high.some((end) => end !== null) ? [band(c.round, c.low, c.high, k)] : []));
+      const bands = curves().flatMap((c) => (c.high.some((end) => end !== null) ? [band(c.round, c.low, c.high, c.style)] : []));
       const hovertemplate = `%{fullData.name}<br>round %{x}: %{y:${format.hover}}<extra></extra>`;
-      const lines = curves().map((c, k) => line(c.round, c.mean, c.label, k, { showlegend: false, hovertemplate }));
+      const lines = curves().map((c) => line(c.round, c.mean, c.label, c.style, { showlegend: false, hovertemplate }));
       return { traces: [...bands, ...lines], layout: { hovermode: "closest", xaxis: { title: { text: "round", standoff: 4 } }, yaxis: format.axis } };
     });
   }
@@ -52,7 +52,7 @@ export function listCharts(view, change, maxRuns) {
     if (rows.some((row) => row.runs.length > maxRuns)) hint += `, ${maxRuns} runs each`;
     for (const [slot, metric] of Object.entries(metrics)) {
       offer(selects[slot], list.metrics.map(({ name, title }) => [name, title]), metric.name);
-      charts[slot].hint.textContent = `${hint}; band: ± standard deviation`;
+      charts[slot].hint.textContent = [hint, metric.averaged, "band: ± standard deviation"].filter(Boolean).join("; ");
     }
     offer(selects.clients, runs.map(({ id, label }) => [id, label]), run.id);
     draw(groups, metrics, run).catch((error) => {
@@ -74,13 +74,17 @@ export function listCharts(view, change, maxRuns) {
       replies.set(name, earlier.get(name) ?? fetchJson(path));
       return (await replies.get(name)).content;
     };
-    const metric = [metrics.y.name, metrics.variance.name];
-    const [blocks, ...bands] = await Promise.all([
+    // Gossip has no sampling variance, and shows its consensus distance in that place.
+    const metric = [metrics.y.name, metrics.variance.name, ...(metrics.variance.averaged ? ["consensus_distance"] : [])];
+    const [styles, blocks, ...bands] = await Promise.all([
+      read(`/api/groups/styles?${buildQuery({ run: groups.map((group) => group.runs[0].id) })}`),
       read(`/api/runs/${encodeURIComponent(run.id)}/participation?rows=100&columns=200`, run.version),
       ...groups.map((group) => read(`/api/groups/curves?${buildQuery({ run: group.runs.map(({ id }) => id), metric })}`, group.version)),
     ]);
     if (key !== shownKey) return;
-    Object.assign(latest, metrics, { blocks, curves: groups.map(({ label }, k) => ({ label, bands: bands[k] })) });
+    const curves = groups.map(({ label, runs }, k) => ({ label, style: styles[runs[0].id] ?? k, bands: bands[k], standsIn: metrics.variance.averaged && bands[k].consensus_distance.round.length > 0 }));
+    Object.assign(latest, metrics, { blocks, curves });
+    onStyles(styles);
     charts.clients.hint.textContent = blocks.share.length ? "which clients took part when" : "This run has recorded no participants.";
     await Promise.all(Object.values(charts).map((chart) => chart.refresh()));
   }

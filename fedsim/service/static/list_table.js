@@ -5,7 +5,7 @@ import { formatAge, formatInteger, statusBadge, valueFormat } from "./format.js"
 
 const isMetric = (key) => key.startsWith("metric:");
 
-export function listTable(list, view, { drawn, expanded, change }) {
+export function listTable(list, view, { drawn, styles, expanded, change }) {
   const picked = new Set(view.pick);
   const columns = list.columns.map((column) => ({ ...list.metrics.find(({ name }) => `metric:${name}` === column.key), ...column }));
 
@@ -34,7 +34,7 @@ export function listTable(list, view, { drawn, expanded, change }) {
     const name = isSingle ? runLink(first, row.name) : h("button", { type: "button", "aria-expanded": String(isOpen), "data-key": `open ${first}`, title: row.name, onclick: toggle }, row.name);
     const line = h("tr", { [isSingle ? "data-run" : "data-group"]: first, "data-chosen": ids.some((id) => picked.has(id)) },
       checkbox(ids, isSingle ? `${row.name}, seed ${row.runs[0].seed}` : describeRow(list, row), `row ${first}`),
-      h("td", { className: "sample" }, drawn.includes(row) && lineSample(drawn.indexOf(row))),
+      h("td", { className: "sample" }, drawn.includes(row) && first in styles && lineSample(styles[first])),
       h("td", { className: "name" }, name, Object.entries(row.tags).map(([tag, note]) => h("span", { className: "tag", title: note || null }, tag))),
       columns.map((column, k) => (isMetric(column.key) ? metricCell(row.cells[k], ids.length) : settingCell(row.cells[k]))),
       statusCell(row),

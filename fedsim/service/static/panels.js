@@ -1,5 +1,5 @@
 // The charts on a run's page and their metrics. A panel is titled after its first metric.
-import { Chart, band, color, withOpacity, line, cssVariable } from "./charts.js";
+import { Chart, band, color, dash, withOpacity, line, cssVariable } from "./charts.js";
 import { metricName, seconds, metricTitle } from "./format.js";
 
 const globalModelPanel = (metric) => ({ hint: "global model on each client's data; band: 10th to 90th percentile", metrics: [`client_${metric}_mean`, `client_${metric}_worst_decile`, `client_${metric}_held_out`], band: [`client_${metric}_q10`, `client_${metric}_q90`] });
@@ -22,7 +22,9 @@ const PANELS = [
   { family: "cluster_loss", log: false },
   { metrics: ["distance"], log: true },
   { hint: "the largest of any client, and the mean over clients", metrics: ["dp_epsilon", "dp_epsilon_mean"], yaxis: { rangemode: "tozero" } },
-  { hint: "mean squared distance of the client updates from their mean", metrics: ["update_variance"], log: true },
+  { metrics: ["sampling_variance"], log: true },
+  { hint: "mean squared distance of the nodes' models from their mean", metrics: ["consensus_distance"], log: true },
+  { hint: "total variation distance between the clients' actual and intended weights; 0 is unbiased", metrics: ["objective_tv"], log: false },
   { hint: "estimated variance of each strategy's update over random client samples", family: "probe_variance", log: true },
   { hint: "squared distance between the expected update and the update with all clients", family: "probe_bias2", log: true },
   { hint: "clients selected, and clients whose update was aggregated", metrics: ["cohort_size", "num_invited"], faint: ["num_invited"], yaxis: { rangemode: "tozero" } },
@@ -31,8 +33,7 @@ const PANELS = [
   { hint: "rounds so far in which the robust rule had too few rows, or trusted none", metrics: ["skipped_steps"], yaxis: { rangemode: "tozero" } },
   { hint: "server steps between sending a model to a client and using its update", metrics: ["staleness_mean", "staleness_max"], faint: ["staleness_max"], yaxis: { rangemode: "tozero" } },
   { hint: "rounds since clients last took part", metrics: ["memory_age_mean", "memory_age_max"], yaxis: { rangemode: "tozero" } },
-  { hint: "total variation distance between the clients' actual and intended weights; 0 is unbiased", metrics: ["objective_tv"], log: false },
-  { hint: "mean squared distance of the nodes' models from their mean", metrics: ["consensus_distance"], log: true },
+  { hint: "mean squared distance of the client updates from their mean", metrics: ["update_variance"], log: true },
   { hint: "averaging dissimilar models shrinks the weights", family: "variance_merged", log: true },
   { family: "variance_trained", log: true },
   { family: "variance_before", log: true },
@@ -120,17 +121,18 @@ function linePanel(run, panel, series, view) {
   const label = (name) => (panel.family ? name.slice(panel.family.length + 1).replace(/^this$/, "this run") : metricName(name));
   const rows = () => [["metric", "round", "value"], ...listPanelMetrics(panel, series).flatMap((name) => { const { round, value } = series.get(name); return round.map((r, k) => [name, r, value[k]]); })];
   const title = metricTitle(panel.family ?? listPanelMetrics(panel, series)[0]);
-  return new Chart({ title, hint: panel.hint, log: panel.log ?? null, file: `${run}-${title.toLowerCase().replace(/[^a-z0-9]+/g, "-")}`, rows }, () => {
+  return new Chart({ title, hint: panel.hint ?? view.charts[panel.metrics?.[0]]?.hint, log: panel.log ?? null, file: `${run}-${title.toLowerCase().replace(/[^a-z0-9]+/g, "-")}`, rows }, () => {
     const names = listPanelMetrics(panel, series);
     const axis = series.get(view.x);
     const traces = names.map((name, k) => {
       const { round, value } = series.get(name);
       const soft = panel.faint?.includes(name);
-      return line(toAxisValues(axis, round), value, label(name), k, { showlegend: names.length > 1, ...(soft && { line: { color: withOpacity(color(k), 0.75), width: 1.2 } }) });
+      const own = color(view.style + k); // the first curve has the color of the run's method
+      return line(toAxisValues(axis, round), value, label(name), k, { showlegend: names.length > 1, line: soft ? { color: withOpacity(own, 0.75), width: 1.2 } : { color: own, width: 2, dash: dash(k) } });
     });
     if (panel.faint) traces.sort((one, other) => (one.line.width ?? 0) - (other.line.width ?? 0)); // draw faint lines first
     const [low, high] = (panel.band ?? []).map((name) => series.get(name));
-    if (low && high) traces.unshift(band(toAxisValues(axis, low.round), low.value, high.value, 0));
+    if (low && high) traces.unshift(band(toAxisValues(axis, low.round), low.value, high.value, view.style));
     return { traces, layout: { xaxis: { title: { text: axis ? metricName(view.x) : "round", standoff: 4 } }, yaxis: panel.yaxis } };
   });
 }

@@ -1,5 +1,5 @@
 // The page of one run. It receives a snapshot and then new rounds as they finish.
-import { announce, fetchJson, errorNotice, h, showConnectionState } from "./dom.js";
+import { announce, buildQuery, fetchJson, errorNotice, h, showConnectionState } from "./dom.js";
 import { addTitles, formatAge, formatMetricValue, metricName, formatDateTime, formatNumber, progressBar, seconds, statusBadge, metricTitle, formatInteger } from "./format.js";
 import { clientPanels, graphPanel, participationPanel, linePanels, phasePanel, privacyPanel, stalenessPanel } from "./panels.js";
 
@@ -16,8 +16,8 @@ export function showRun(main, id) {
 
   async function start() {
     try {
-      const { content } = await fetchJson(address);
-      if (!closed) follow(content);
+      const [{ content }, styles] = await Promise.all([fetchJson(address), fetchJson(`/api/groups/styles?${buildQuery({ run: id })}`).catch(() => null)]);
+      if (!closed) follow(content, styles?.content[id] ?? 0);
     } catch (error) {
       if (closed) return;
       const missing = error.status === 404;
@@ -26,7 +26,7 @@ export function showRun(main, id) {
     }
   }
 
-  function follow(run) {
+  function follow(run, style) {
     document.title = `${run.name} · fedsim`;
     const series = new Map();
     const latest = { blocks: { rounds: [], clients: [], share: [] }, phases: {} };
@@ -36,7 +36,7 @@ export function showRun(main, id) {
     const phases = phasePanel(id, latest);
     const panels = h("div", { className: "panels" });
     const notices = h("details", { className: "card", hidden: true });
-    const view = { x: "round", charts: {} };
+    const view = { x: "round", charts: {}, style };
     const draw = linePanels(id, series, view);
     const drawClients = clientPanels(id);
     let staleness = null;
@@ -50,7 +50,7 @@ export function showRun(main, id) {
     function renderHeading() {
       title.replaceChildren(h("h1", {}, run.name), statusBadge(run.status, run.updated), h("span", { className: "bar" }));
       title.lastChild.replaceWith(h("a", { href: `#/compare?run=${id}` }, "Compare"), h("a", { href: `${address}/rounds.csv`, download: "" }, "CSV"));
-      tiles.replaceChildren(...summaryTiles(run, series));
+      tiles.replaceChildren(...summaryTiles(run, series, view.charts));
     }
 
     let source = null;
@@ -178,16 +178,18 @@ function runMetadata(run) {
   return h("p", { className: "meta" }, parts.map((part) => h("span", {}, part)), h("span", { className: "mono", title: "run id" }, run.id), run.folder && h("span", { className: "mono" }, run.folder));
 }
 
-function summaryTiles(run, series) {
+function summaryTiles(run, series, charts) {
   const last = (name) => series.get(name)?.value.findLast((value) => value !== null);
   const recent = (series.get("round_s")?.value ?? []).slice(-10).filter((value) => value !== null);
   const speed = recent.length ? recent.length / recent.reduce((sum, value) => sum + value, 0) : null;
   const left = speed && run.status === "running" && run.rounds > run.round ? seconds((run.rounds - run.round) / speed) : null;
   const tile = (name, ...content) => h("div", { className: "card tile" }, h("dt", {}, name), h("dd", {}, ...content));
   const found = [tile("Round", h("span", { id: "round" }, formatInteger(run.round)), h("small", {}, ` / ${formatInteger(run.rounds)}`), progressBar(run.round, run.rounds))];
-  for (const name of ["personal_accuracy_mean", "test_accuracy", "node_accuracy_mean", "test_loss", "distance", "consensus_distance", "update_variance"]) {
-    if (series.has(name)) found.push(tile(metricTitle(name), formatMetricValue(name, last(name))));
+  for (const name of ["personal_accuracy_mean", "test_accuracy", "node_accuracy_mean", "test_loss", "distance", "consensus_distance", "sampling_variance", "objective_tv"]) {
+    if (series.has(name)) found.push(tile(metricTitle(name), formatMetricValue(name, last(name)), charts[name]?.averaged && h("small", {}, ` ${charts[name].averaged}`)));
   }
+  const missing = !series.has("consensus_distance") && run.summary.sampling_variance?.missing;
+  if (missing) found.push(tile(metricTitle("sampling_variance"), "none", h("small", {}, ` ${missing}`)));
   const privacy = run.summary.privacy;
   if (privacy?.withheld) found.push(tile("Epsilon", "none", h("small", {}, ` ${privacy.withheld}`)));
   else if (series.has("dp_epsilon")) {
