@@ -1,4 +1,4 @@
-"""Run every strategy with every correction on a quadratic problem, for docs/explanation/findings.md.
+"""Run every strategy with every correction on a quadratic problem, for docs/explanation/choosing-a-strategy.md.
 
     python -m benchmarks.corrections
 

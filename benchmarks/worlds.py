@@ -1,4 +1,4 @@
-"""Compare strategies under six participation patterns, for docs/explanation/findings.md.
+"""Compare strategies under six participation patterns, for docs/explanation/choosing-a-strategy.md.
 
     python -m benchmarks.worlds --seeds 5 --rounds 100
 

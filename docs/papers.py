@@ -139,7 +139,6 @@ def build_pages() -> dict[str, str]:
         "published": _format_published(recorded),
         "headline numbers": _format_published(recorded, headline=True),
         "unpublished": _format_unpublished(recorded),
-        "origins": _format_origins(recorded),
         "results": _format_benchmark(recorded[BENCHMARK]),
         "protocol": _format_protocol(_read_card(BENCHMARK)),
     }
@@ -219,16 +218,15 @@ def _format_time(runs: Sequence[Result]) -> str:
     return "–" if not runs else f"{seconds:.0f} s" if seconds < 180 else f"{seconds / 60:,.0f} min"
 
 
-def _format_origins(results: Mapping[str, Result]) -> str:
-    rows = []
-    for name in SOURCES:
-        runs = results[name]["runs"]
-        commits = {run["commit"][:8] + run["commit"][40:] or "unknown" for run in runs}
-        kernels = {re.split("[, ]", run["kernel"])[0] for run in runs}
-        origin = (", ".join(sorted(names)) for names in (commits, kernels, {run["processor"] for run in runs}))
-        state = _format_not_run(results[name]) or "complete"
-        rows.append((f"[`{name}`](../cards/{name}.json)", state, _format_time(runs), *origin))
-    return _format_table(("card", "state", "time", "commit", "kernel", "processor"), rows)
+def _format_origin(runs: Sequence[Result]) -> str:
+    commits = {run["commit"][:8] + run["commit"][40:] or "unknown" for run in runs}
+    kernels = {re.split("[, ]", run["kernel"])[0] for run in runs}
+    commit, kernel, processor = (
+        ", ".join(sorted(names)) for names in (commits, kernels, {run["processor"] for run in runs})
+    )
+    return (
+        f"The runs took {_format_time(runs)} on one core ({processor}), with the kernel {kernel}, at commit {commit}."
+    )
 
 
 def _format_not_run(result: Result) -> str:
@@ -240,13 +238,13 @@ def _format_not_run(result: Result) -> str:
 
 
 def _format_benchmark(result: Result) -> str:
-    summaries, differences, chosen = (
+    summaries, differences = (
         [_format_saved_table(table) for table in result["tables"] if table["metric"] == kind]
-        for kind in ("summary", "differences", "tuning")
+        for kind in ("summary", "differences")
     )
     figure = f"![Test accuracy by round in each pattern](../figures/{BENCHMARK}.png)\n"
     link = f"[{BENCHMARK}.json](../cards/{BENCHMARK}.json) has every trial and seed."
-    return "\n".join([*summaries, *differences, figure, *chosen, link])
+    return "\n".join([*summaries, *differences, figure, link])
 
 
 def _format_protocol(card: Card) -> str:
@@ -255,8 +253,7 @@ def _format_protocol(card: Card) -> str:
     for label, own in {"FedAvg": {}, **card.tune.entries}.items():
         rates, (key, values) = fit_grid_to_budget(own, card.tune.grid).items()
         rows.append((label, ", ".join(map(str, rates[1])), f"`{key}`: {', '.join(map(str, values))}"))
-    departures = "".join(f"- {escape_markdown(text)}.\n" for text in card.ours)
-    return f"{_format_table(('method', 'client rates', 'option'), rows)}\nDepartures from the papers:\n\n{departures}"
+    return _format_table(("method", "client rates", "option"), rows)
 
 
 def _format_saved_table(table: Result) -> str:
@@ -301,6 +298,8 @@ def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]
         f"The results are from {seeds} seed{'s' * (seeds > 1)}, and the estimated run time on two cores is "
         f"{60 * hours['expected'][result['form']]:,.0f} min. [{name}.json](../cards/{name}.json) has all results."
     )
+    if "runs" in result:
+        yield _format_origin(result["runs"])
     rows = [
         (
             escape_markdown(claim["says"]),
@@ -314,8 +313,7 @@ def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]
     claimed_metrics = {claim["metric"] for claim in result["claims"]} | {"published"}
     if "runs" in result:
         # The pages on published numbers and on the benchmark show the other tables.
-        claimed_metrics |= {"tuning", "summary"}
-        claimed_metrics = set() if "settings" in result else claimed_metrics
+        claimed_metrics = {"tuning"} if "settings" in result else claimed_metrics | {"tuning", "summary"}
     for table in result["tables"]:
         if table["metric"] in claimed_metrics:
             yield _format_saved_table(table)

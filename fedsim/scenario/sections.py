@@ -72,7 +72,7 @@ class EvaluationConfig:
     of the model's size from every node. `false` saves their memory and time."""
     hooks: tuple[AnyEvaluationHook, ...] = field(default=(), metadata=ADDED_LATER)
     """Your own functions that add metrics to each evaluation, such as `[{name: ./backdoor.py:success_rate}]`. See
-    [the guide](how-to/custom-strategy.md#evaluation-hooks)."""
+    [the guide](how-to/write-your-own-method.md#evaluation-hooks)."""
 
 
 @dataclass(frozen=True, kw_only=True)

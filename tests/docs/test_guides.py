@@ -28,7 +28,6 @@ NAMED_FILE = re.compile(
 GUIDES = [
     "quickstart",
     "how-to/checkpoint-and-resume",
-    "how-to/custom-strategy",
     "how-to/differential-privacy",
     "how-to/write-your-own-method",
 ]

@@ -117,7 +117,7 @@ def strategy_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
 
 @pytest.mark.slow
 def test_example_strategy_also_works_as_a_built_in(strategy_folder: Path) -> None:
-    page = DOCS / "how-to/custom-strategy.md"
+    page = DOCS / "how-to/write-your-own-method.md"
     code, (text,) = read_code_blocks(page, "python")[0], read_code_blocks(page, "yaml")
     (strategy_folder / "fading.py").write_text(code)
     assert "fading" in strategies.get_catalog()
