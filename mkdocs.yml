@@ -17,6 +17,12 @@ theme:
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: indigo}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: indigo}
+plugins:
+  - search
+  - redirects:
+      redirect_maps:
+        explanation/findings.md: explanation/published-numbers.md
+        how-to/custom-strategy.md: how-to/write-your-own-method.md
 markdown_extensions:
   - tables
   - admonition
@@ -68,7 +74,6 @@ nav:
       - how-to/custom-model.md
       - Custom loss and metrics: how-to/custom-loss-and-metrics.md
       - Segmentation and survival: how-to/segmentation-and-survival.md
-      - how-to/custom-strategy.md
       - Flower: how-to/flower.md
       - Deploy with Flower: how-to/deploy-with-flower.md
       - Migrate to fedsim: how-to/migrate.md
@@ -81,7 +86,6 @@ nav:
       - explanation/choosing-a-strategy.md
       - explanation/published-numbers.md
       - explanation/rare-clients.md
-      - explanation/findings.md
       - Bias and variance: explanation/bias-and-variance.md
       - explanation/reproducibility.md
       - explanation/architecture.md

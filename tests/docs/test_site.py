@@ -1,4 +1,4 @@
-"""Check the documentation site: warnings fail the build, and formulas render offline."""
+"""Check the documentation site: warnings fail the build, old addresses redirect, and formulas render offline."""
 
 import os
 import re
@@ -14,18 +14,31 @@ from tests.service.test_page import BUSY_MS, OPTIONS, browser_program
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("site")
+    command = ["mkdocs", "build", "--strict", "--site-dir", str(folder)]
+    subprocess.run(command, cwd=ROOT, check=True, env=os.environ | {"NO_MKDOCS_2_WARNING": "1"})
+    return folder
+
+
+@pytest.mark.slow
+def test_addresses_of_merged_pages_redirect(site: Path) -> None:
+    merged = {"explanation/findings": "published-numbers", "how-to/custom-strategy": "write-your-own-method"}
+    for old, new in merged.items():
+        page = site / f"{old}.html"
+        assert f'http-equiv="refresh" content="0; url={new}.html"' in page.read_text()
+        assert page.with_stem(new).is_file()
+
+
 @pytest.mark.browser
 @pytest.mark.slow
 @pytest.mark.full
-def test_formulas_render_without_network_requests(tmp_path: Path) -> None:
-    command = ["mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
-    subprocess.run(command, cwd=ROOT, check=True, env=os.environ | {"NO_MKDOCS_2_WARNING": "1"})
-    pages = [
-        path.relative_to(tmp_path) for path in tmp_path.rglob("*.html") if 'class="arithmatex"' in path.read_text()
-    ]
+def test_formulas_render_without_network_requests(site: Path) -> None:
+    pages = [path.relative_to(site) for path in site.rglob("*.html") if 'class="arithmatex"' in path.read_text()]
     assert Path("concepts.html") in pages
     requested: list[str] = []
-    with files(tmp_path) as address, sync_playwright() as playwright:
+    with files(site) as address, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=browser_program(), args=[*OPTIONS], timeout=BUSY_MS)
         tab = browser.new_page(viewport={"width": 390, "height": 844})
         tab.on("request", lambda request: requested.append(request.url))
