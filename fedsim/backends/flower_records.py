@@ -40,11 +40,7 @@ def build_model_record(params_record: ArrayRecord, order: ClientInstructions) ->
 
 
 def build_async_model_versions_record(task: Task) -> ArrayRecord:
-    """Return a Flower record with the versions of the global model that clients need in asynchronous training.
-
-    Clients start at different times, so they train from different versions. The record also holds any vectors that the
-    strategy sent to the clients together with each version.
-    """
+    """Return the versions of the model from which asynchronous clients train, with the vectors sent beside each."""
     assert task.buffered is not None
     versions = {f"{VERSION}{version}": params for version, params in task.buffered.models.items()}
     for version, order in task.buffered.instructions.items():
@@ -65,10 +61,7 @@ def _decode_async_training_work(header: Mapping[str, Any], model: Any) -> AsyncT
 
 
 def encode_task(task: Task, model: Any) -> RecordDict:
-    """Encode the server's training instructions to one node as Flower records.
-
-    `model` is the Flower record with the global model. All messages of a round share this record.
-    """
+    """Encode a node's task. All messages of a round share the record `model`."""
     header: dict[str, Any] = {
         "round": task.round,
         "attempt": task.attempt,
@@ -118,18 +111,12 @@ def read_trial_results(content: RecordDict) -> dict[str, npt.NDArray[Any]] | Non
 
 
 def is_training_task(request: Task | RecordDict) -> bool:
-    """Return whether a message to a node is a fedsim training task, and not a message from a built-in Flower strategy.
-
-    A task is recognized both as a Python object and in its encoded form as Flower records.
-    """
+    """Return whether a request is a fedsim task, encoded or not, rather than a message of Flower's strategies."""
     return isinstance(request, Task) or TASK in request
 
 
 def read_task_clients(request: Task | RecordDict) -> npt.NDArray[np.int64]:
-    """Return the ids of the clients that a training task may train, in ascending order.
-
-    The task may be a `Task` object or may be encoded as Flower records.
-    """
+    """Return the ascending ids of the clients that a task, encoded or not, may train."""
     if isinstance(request, Task):
         return request.clients_to_train
     header, columns = _read_task_header_and_arrays(request)
@@ -148,11 +135,7 @@ def list_clients_to_train(request: Task | RecordDict) -> npt.NDArray[np.int64] |
 
 
 def mark_clients_failed(request: Task | RecordDict, failures: Mapping[int, tuple[str, str]]) -> Task | RecordDict:
-    """Return a copy of a training task that marks some clients as failed, so that a retry does not train them.
-
-    `failures` maps each failed client's id to the kind of failure and its error message. If the input is not a fedsim
-    training task but another Flower message, it is returned unchanged.
-    """
+    """Copy a task with each failed client's kind and text, so that a retry skips it. Other requests stay."""
     if not is_training_task(request):
         return request
     failed = [(client, *failures[client]) for client in read_task_clients(request).tolist() if client in failures]
@@ -285,10 +268,7 @@ def is_node_command(content: RecordDict) -> bool:
 
 
 def decode_node_command(content: RecordDict) -> tuple[str, dict[str, Any], dict[str, npt.NDArray[Any]]]:
-    """Decode a command from the server to a node, or the node's reply, from a Flower record.
-
-    Return the command's name, its JSON values and its arrays. This is the inverse of `encode_node_command`.
-    """
+    """Return the name, JSON values and arrays of a command or its reply."""
     config = content.config_records[ACTION_RECORD]
     arrays = {}
     for key, value in config.items():

@@ -163,11 +163,7 @@ class ServerStrategy(Strategy):
     def list_means_of_stored_client_vectors(
         self, state: ServerState, round: int
     ) -> Iterator[tuple[str, Vector, Vector]]:
-        """Yield the server's running means of vectors that the clients store, to check their rounding error.
-
-        For example, FedVARP's server updates the mean of the clients' stored updates incrementally in each round. Each
-        item holds the name of the vector, the running mean, and the clients' weights (N,) in that mean.
-        """
+        """Yield the name, value and client weights (N,) of each running mean of stored vectors, such as FedVARP's H."""
         yield from ()
 
     @abstractmethod

@@ -56,10 +56,7 @@ class ClusterState(VariableSizeState):
     strategy: ClusteredFLStrategy = field(repr=False, compare=False, metadata={SAVED_AS: "house"})
 
     def build_placeholder_for_restore(self, arrays: Mapping[str, npt.NDArray[Any]]) -> ClusterState:
-        """Return a placeholder state of clustered FL into which a checkpoint's `arrays` can be loaded.
-
-        It has as many clusters as the checkpoint, with the same clients in each.
-        """
+        """Return a state with the checkpoint's clusters and their clients, into which `arrays` can be loaded."""
         # A checkpoint stores the state of cluster k under the name `each.k`.
         count = 1 + max(int(name.split(".")[1]) for name in arrays if name.startswith("each."))
         cluster_of, params = arrays["of"], self.server_states[0].params
@@ -176,10 +173,7 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
     def list_means_of_stored_client_vectors(
         self, state: ServerState, round: int
     ) -> Iterator[tuple[str, Vector, Vector]]:
-        """Yield, for each client cluster, the means of per-client vectors that the server updates incrementally.
-
-        An example is FedVARP's mean of the clients' stored updates. Each item is (name, mean, client weights).
-        """
+        """Yield the running means of each cluster."""
         clusters: ClusterState = state.rule
         for model, cluster_state in enumerate(clusters.server_states):
             members = np.flatnonzero(clusters.cluster_of == model)
@@ -250,10 +244,7 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
     def _collect_per_client_vectors(
         self, grid: NodeGrid, method: str, params: Parameters, clients: Ids, *arguments: Any
     ) -> npt.NDArray[Any]:
-        """Have the nodes compute one vector for each of the given clients, and return the vectors as rows of an array.
-
-        Each node runs `method(params, clients, *arguments)` on its own clients, for example to get their losses.
-        """
+        """Ask the nodes for `method(params, clients, *arguments)`, and return one row per client."""
         positions = dict(group_clients_by_node(clients, self.num_nodes))
         calls = {node: (params, clients[indices], *arguments) for node, indices in positions.items()}
         answers = grid.call_nodes(method, calls)
@@ -265,10 +256,7 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
     def _reassign_clients(
         self, clusters: ClusterState, placement: ClusterAssignment, round: int, grid: NodeGrid
     ) -> ClusterState:
-        """In clustered FL, move clients to their new clusters, along with the server's state for each client.
-
-        If a cluster gains or loses clients, its means over clients (such as the mean stored update) are recomputed.
-        """
+        """Move clients and their state to their new clusters, and recompute the changed clusters' running means."""
         cluster_of = expand_to_all_clients(placement.client_models, self.population, NO_CLUSTER)
         if self._per_client_arrays is None:
             self._per_client_arrays = self._find_per_client_arrays(clusters.server_states[0].params)
@@ -335,10 +323,7 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
         return replace(state, rule=replace_array_in_state(state.rule, running_mean, recompute_mean(DELTA, weights)))
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
-        """Aggregate the clients' updates into the model of their cluster, and return the round's details.
-
-        The replies must be in the same order as the training messages that they answer.
-        """
+        """Update each cluster's model. The replies must be in the order of the messages that they answer."""
         assert self._round_state is not None, "`configure_train` must be called first"
         remaining, results, states = list(replies), [], list(self._round_state.server_states)
         assert len(remaining) == sum(cluster.messages for cluster in self._clusters), "every message has its reply"
@@ -432,11 +417,7 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
     def _combine_client_coefficients(
         self, shares: Sequence[float], results: Sequence[RoundResult], order: Ids
     ) -> ClientUpdateCoefficients | None:
-        """In clustered FL, return each client's aggregation weight in a round, combined over all clusters.
-
-        The weights describe how the clients' updates change the weighted mean of the clusters' models. Return None if a
-        cluster's aggregation rule is not linear in the clients' updates.
-        """
+        """Return the clients' weights in the change of the mean model, or None if a cluster's rule is not linear."""
         parts = [result.coefficients for result in results if result.coefficients is not None]
         if len(parts) < len(results):
             return None
@@ -449,10 +430,7 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
         return ClientUpdateCoefficients(fresh, stale)
 
     def _combine_cluster_metrics(self, shares: Sequence[float], results: Sequence[RoundResult]) -> Diagnostics:
-        """Merge the metrics that the client clusters' aggregation rules report into one set of metrics for the round.
-
-        Scalars become weighted means over the clusters. Per-client values are joined into one vector (N,).
-        """
+        """Average the clusters' scalars by their weights, and join their per-client values."""
         values = {}
         for name in dict.fromkeys(name for result in results for name in result.diagnostics.values):
             reported = [

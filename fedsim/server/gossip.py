@@ -96,10 +96,7 @@ class GossipStrategy(Strategy):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Build the Flower messages that tell each node which of its clients train in a gossip round.
-
-        The messages carry no model, because each client trains its own.
-        """
+        """Tell each node which of its clients train. The messages carry no model."""
         state = self.state or self.initialize_state()
         present = self.participation(server_round)
         state, training = self.rule.select_training_clients(state, self.environment_info, server_round, present)
@@ -120,10 +117,7 @@ class GossipStrategy(Strategy):
         return None, MetricRecord({"cohort_size": 0 if cohort is None else len(cohort)})
 
     def receive_train_replies(self, server_round: int, replies: Iterable[Message | Reply]) -> tuple[Failure, ...]:
-        """Record which clients finished local training in a gossip round, and return the failures.
-
-        A failed client neither sends its model to its neighbors nor averages theirs in this round.
-        """
+        """Record who has trained, and return the failures. A failed client neither sends nor merges."""
         current = self._get_round_in_progress(server_round)
         current.trained = decode_replies(replies)
         clients = np.sort(np.concatenate([r.arrays["clients"] for r in current.trained] or [np.zeros(0, np.int64)]))
@@ -178,10 +172,7 @@ class GossipStrategy(Strategy):
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Build the Flower messages that start a gossip evaluation by computing the mean of all clients' models.
-
-        For this, each node shares the sum of its own clients' models.
-        """
+        """Ask each node to publish the sum of its clients' models."""
         return self._build_node_messages(
             dict.fromkeys(range(self.num_nodes), encode_node_command("total", {"round": server_round})),
             "evaluate",
@@ -192,10 +183,7 @@ class GossipStrategy(Strategy):
     def configure_evaluate_models(
         self, server_round: int, grid: Grid, *, fetch_mean: bool = False
     ) -> Iterable[Message]:
-        """Build the messages that make each node evaluate its clients' models.
-
-        Node 0 also evaluates the mean model, and returns it if `fetch_mean` is set.
-        """
+        """Ask each node to score its models, and node 0 also the mean model, which it returns with `fetch_mean`."""
         request = {"round": server_round, "mean": fetch_mean}
         sampled = self.sample_evaluated_clients(server_round)
         contents = {

@@ -155,12 +155,7 @@ def _divide(weights: Vector, totals: npt.NDArray[Any]) -> Vector:
 
 
 def _add_variance_correction_weights(rows: SparseMixingMatrix, target: VarianceTarget) -> SparseMixingMatrix:
-    """Return the gossip mixing matrix with the additional weights that variance correction needs.
-
-    Averaging models shrinks the variance of their parameters. Variance correction rescales each client's averaged model
-    to a target variance, which is a weighted mean of the input models' variances. This function computes the weights of
-    that mean. They select either the client's own model or its neighbors' models.
-    """
+    """Add the weights of the target variance, which select the client's own model or its neighbors'."""
     is_own = rows.receivers == rows.senders
     if target == "self":
         targets = is_own.astype(np.float64)
@@ -174,14 +169,7 @@ def _add_variance_correction_weights(rows: SparseMixingMatrix, target: VarianceT
 
 
 def compute_spectral_gap(window: Sequence[SparseMixingMatrix], num_clients: int) -> float:
-    """Return the spectral gap of gossip over T rounds, which measures how fast the clients reach consensus.
-
-    The argument `window` holds the T mixing matrices. Let lambda_2 be the eigenvalue of their product with the second
-    largest absolute value. The gap per round is then 1 - |lambda_2|^(1/T).
-
-    If all T matrices are equal, the result is the usual spectral gap of that matrix. The gap is 0 if there are no
-    matrices or the graph is disconnected.
-    """
+    """Return 1 - |lambda_2|^(1/T) for the product of T mixing matrices; 0 for none, or a disconnected graph."""
     if not window or num_clients < 2:
         return 0.0 if num_clients > 1 else 1.0
     modulus = (

@@ -103,10 +103,6 @@ def _load_client_state(node: Node, context: Context) -> None:
 
 
 def _call_node_method(node: Node, action: str, values: list[Any]) -> RecordDict:
-    """Call the method that the server requested on a node (group of clients), and encode the result for Flower.
-
-    The method saves the clients' state for a checkpoint, restores that state, or reads a value from the node.
-    """
     assert action in ("save", "restore", *QUERY_METHODS), (
         f"a node that runs under Flower does not support the action {action!r}"
     )
@@ -116,10 +112,7 @@ def _call_node_method(node: Node, action: str, values: list[Any]) -> RecordDict:
 
 
 class CachedHostFactory:
-    """Creates and caches the object that trains clients (a `Host`) in each process of Flower's simulation.
-
-    The settings and the data are read from Ray's object store.
-    """
+    """Builds one `Host` in each process of Flower's simulation, from the settings and data in Ray's object store."""
 
     def __init__(self, plan: Any, data: Any, num_nodes: int) -> None:
         self.plan, self.data, self.num_nodes = plan, data, num_nodes
