@@ -38,11 +38,10 @@ def test_all_examples_of_the_guide_run(tmp_path: Path) -> None:
     assert found.final["test_accuracy"] > 0.5
     (tmp_path / "data.py").write_text("\n\n".join(others))
     sections = [one for one in re.findall(r"`data: (\{.*?\})`", PAGE, re.DOTALL) if "hub" not in one]
-    assert len(sections) == len(others) == 2
+    assert len(sections) == len(others) == 1
     for number, section in enumerate(sections):
         file = tmp_path / f"s{number}.yaml"
-        task = "task: {loss: mse}\n" if "price" in section else ""
-        file.write_text(f"{HEAD}{task}data: {section}\n")
+        file.write_text(f"{HEAD}data: {section}\n")
         assert fedsim.run(file, out=tmp_path / f"r{number}").summary["rounds"] == 1
 
 

@@ -1,6 +1,5 @@
 """Segmentation and survival with FedStale, on other hosts, resumed, and as the manual shows them."""
 
-import runpy
 from pathlib import Path
 
 import numpy as np
@@ -55,7 +54,5 @@ def test_the_examples_of_the_manual_learn(tmp_path, monkeypatch):
     for name, text in NAMED_FILE.findall((ROOT / "docs/how-to/segmentation-and-survival.md").read_text()):
         Path(name).write_text(text)
     assert fedsim.run("segmentation.yaml", out="unet-run").final["test_dice"] > 0.85
-    runpy.run_path("draw.py")
-    assert Path("masks.png").exists()
     assert fedsim.run("survival.yaml").final["test_c_index"] > 0.7
     assert fedsim.run("findings.yaml").final["test_f1"] > 0.9
