@@ -18,6 +18,7 @@ from fedsim.models.cnn import Cnn
 from fedsim.models.lenet import LeNet
 from fedsim.models.mlp import Mlp
 from fedsim.models.mlp_dropout import MlpDropout
+from fedsim.models.modules.input_output_hooks import add_input_output_hooks
 from fedsim.models.resnet18_gn import ResNet18
 from fedsim.models.resnet20 import ResNet20
 from fedsim.models.vgg11 import Vgg11
@@ -243,9 +244,10 @@ def test_a_changed_layer_is_named(change):
     ],
 )
 def test_a_stored_run_gets_nothing_that_its_release_refused(body):
-    trace_table(Net(body), SHAPE)
+    add_input_output_hooks(net := Net(body), None)
+    trace_table(net, SHAPE)
     with pytest.raises(ops.UnsupportedError):
-        trace_table(Net(body), SHAPE, rules=RULES_BY_FORMAT[4])
+        trace_table(net, SHAPE, rules=RULES_BY_FORMAT[4])
 
 
 def test_a_global_hook_is_refused():
