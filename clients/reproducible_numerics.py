@@ -106,8 +106,9 @@ def _get_threadpool_controller(modules: int) -> ThreadpoolController:
 def configure_gpu(*, deterministic: bool) -> None:
     """Restrict this process to deterministic GPU operations, or allow faster ones with TF32 and cuDNN autotuning."""
     fast = not deterministic
+    flags = [*_choose_tf32_flags(fast), *((compiler, "enabled", False) for compiler in _list_kernel_compilers())]
     # Deterministic mode would fill every new tensor with NaN, which is wasted: the kernels write before they read.
-    _set_gpu_settings((deterministic, deterministic, False, False, fast, _choose_tf32_flags(fast)))
+    _set_gpu_settings((deterministic, deterministic, False, False, fast, flags))
 
 
 @contextmanager
@@ -141,7 +142,7 @@ def _get_gpu_settings() -> tuple[Any, ...]:
         torch.are_deterministic_algorithms_enabled(),
         torch.is_deterministic_algorithms_warn_only_enabled(),
         *(getattr(owner, name) for owner, name in _list_gpu_flags(torch)),
-        _get_tf32_flags(),
+        [*_get_tf32_flags(), *((compiler, "enabled", compiler.enabled) for compiler in _list_kernel_compilers())],
     )
 
 
@@ -149,15 +150,27 @@ def _set_gpu_settings(settings: tuple[Any, ...]) -> None:
     global _deterministic
     import torch
 
-    _deterministic, algorithms, warn_only, *flags, tf32_flags = settings
+    _deterministic, algorithms, warn_only, *flags, named_flags = settings
     torch.use_deterministic_algorithms(algorithms, warn_only=warn_only)
     for (owner, name), value in zip(_list_gpu_flags(torch), flags, strict=True):
         setattr(owner, name, value)
-    _set_flags(tf32_flags)
+    _set_flags(named_flags)
 
 
 def _list_gpu_flags(torch: Any) -> list[tuple[Any, str]]:
     return [(torch.utils.deterministic, "fill_uninitialized_memory"), (torch.backends.cudnn, "benchmark")]
+
+
+def _list_kernel_compilers() -> list[Any]:
+    """Return the switches of Triton and its like, to which PyTorch 2.13 hands some operations, such as outer products.
+
+    They compile at first use, which needs a C compiler and a writable home. TORCH_DISABLE_NATIVE_JIT turns them off
+    only if fedsim was imported before PyTorch.
+    """
+    import torch
+
+    native = getattr(torch.backends, "python_native", None)
+    return [] if native is None else [getattr(native, name) for name in native.available_dsls]
 
 
 def _choose_tf32_flags(allow: bool) -> list[_Flag]:

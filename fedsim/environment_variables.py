@@ -16,6 +16,7 @@ With one thread, results do not depend on the number of cores, and forking is sa
 IMPORT_TIME_VARIABLES = {
     "MKL_CBWR": "AVX2",  # Read at MKL's first call, which can be in the constructor of a user's model.
     "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # Read at the first matrix product on a GPU.
+    "TORCH_DISABLE_NATIVE_JIT": "1",  # Read when PyTorch is imported. Its Triton kernels need a C compiler.
     "FLWR_TELEMETRY_ENABLED": "0",  # Read when Flower is imported. Flower sends telemetry by default.
     "FLWR_DISABLE_UPDATE_CHECK": "1",
 }
@@ -23,7 +24,7 @@ IMPORT_TIME_VARIABLES = {
 
 
 def set_import_time_variables() -> None:
-    """Set the environment variables that MKL, cuBLAS and Flower read only once, unless the user has set them.
+    """Set the environment variables that MKL, cuBLAS, PyTorch and Flower read only once, unless they are set.
 
     Call this before any computation and before importing Flower.
     """

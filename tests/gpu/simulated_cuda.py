@@ -2,7 +2,8 @@
 
 Tensors have the device and the dispatch key of CUDA, so the code under test needs no patch, and autograd, `torch.func`
 and inference mode run unchanged. The device raises on mixed devices, CPU generators, `.numpy()` and nondeterministic
-operations in deterministic mode. It can run out of memory, and it counts operations, transfers and synchronizations.
+operations in deterministic mode, and on those that PyTorch would compile with Triton. It can run out of memory, and it
+counts operations, transfers and synchronizations.
 
 Run any command on it, including the worker processes that the command starts:
 
@@ -27,6 +28,7 @@ import subprocess
 import sys
 import tempfile
 import types
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -123,6 +125,7 @@ def install() -> None:
     _replace_driver_calls(torch)
     _register_fused_kernels(torch)
     _imitate_cudnn_rnn(torch)
+    _imitate_triton()
 
 
 def _total_bytes() -> int:
@@ -227,6 +230,28 @@ def _imitate_cudnn_rnn(torch) -> None:
     torch.backends.cudnn.rnn.get_cudnn_mode = lambda mode: 0
     torch._use_cudnn_rnn_flatten_weight = lambda: True
     torch._cudnn_rnn_flatten_weight = flatten
+
+
+def _imitate_triton() -> None:
+    """Register PyTorch's own Triton overrides, as its CUDA wheel does, on a machine without a C compiler."""
+    if find_spec("torch._native") is None:
+        return
+    from packaging.version import Version
+    from torch._native import registry, triton_utils
+    from torch._native.dsl_registry import dsl_registry
+    from torch._native.ops.bmm_outer_product import triton_impl
+
+    def compile_kernel(*args, **kwargs):
+        raise RuntimeError("Failed to find C compiler, which Triton needs")
+
+    triton_utils._check_runtime_available = lambda: (True, Version("3.7.1"))
+    triton_utils._version_is_sufficient.cache_clear()
+    for method in vars(type(dsl_registry)).values():
+        getattr(method, "cache_clear", lambda: None)()
+    triton_impl._bmm_outer_product_impl = compile_kernel
+    triton_impl.register_to_dispatch()
+    with warnings.catch_warnings(action="ignore"):  # PyTorch warns that a kernel is overridden.
+        registry._register_all_overrides()
 
 
 def counts() -> dict[str, int]:

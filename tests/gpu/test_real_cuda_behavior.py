@@ -1,6 +1,9 @@
 """What a real GPU does and the simulated device does not: sticky errors, TF32, caches and emulated bfloat16."""
 
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -122,3 +125,29 @@ def test_a_mac_is_told_that_mps_is_not_supported(monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.backends.mps, "is_built", lambda: True)
     assert "MPS" in gpu.explain_missing_cuda()
+
+
+WITHOUT_COMPILER = """
+import os
+import pytest, torch
+
+def multiply():
+    return torch.bmm(torch.ones(2, 3, 1, device="cuda"), torch.ones(2, 1, 3, device="cuda"))
+
+pytest.raises(RuntimeError, multiply).match("C compiler")
+from tests.gpu.scenarios import NUMBERS, run, scenario
+
+assert "stack" in run(scenario(data=NUMBERS, task={"loss": "mse"}))["engine"]["training"]
+pytest.raises(RuntimeError, multiply).match("C compiler")
+"""
+
+
+@pytest.mark.simulated
+@pytest.mark.skipif(not hasattr(torch.backends, "python_native"), reason="this PyTorch compiles no kernels by itself")
+def test_mlp_with_one_output_needs_no_compiler_or_home_even_if_pytorch_was_imported_first(data_files):
+    assert torch.bmm(torch.ones(2, 3, 1, device="cuda"), torch.ones(2, 1, 3, device="cuda")).all()
+    environment = {name: value for name, value in os.environ.items() if name != "TORCH_DISABLE_NATIVE_JIT"}
+    environment["PYTHONPATH"] += f"{os.pathsep}{Path(__file__).parents[2]}"
+    environment |= {"PATH": "", "HOME": "/dev/null", "XDG_CACHE_HOME": "/dev/null"}
+    done = subprocess.run([sys.executable, "-c", WITHOUT_COMPILER], env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
