@@ -30,6 +30,9 @@ GRID_POINTS_PER_DECADE = 2000
 """The counts from n to 10 n on the grid, which its mechanisms share. Also the multipliers without sampling."""
 MIN_DELTA = 1e-10
 """Below this, the rounding errors of the library's Fourier transform could make epsilon too small."""
+MIN_DELTA_PER_USE = 1e-12
+"""These errors grow with the uses: against extended precision, up to 3e-16 of delta for each. The discretization's
+pessimism covers them only while they are a tiny part of delta."""
 MAX_USES = 10**6
 MAX_MEAN_LOSS = 500.0
 """Beyond these two limits, a composition is slow or underflows."""
@@ -37,9 +40,13 @@ MAX_MEAN_LOSS = 500.0
 
 @dataclass(frozen=True, eq=False)
 class PldMechanisms(Mechanisms):
-    """Mechanisms with tight epsilons. Each client's `planned_uses` are analyzed without the grid."""
+    """Mechanisms with tight epsilons. Each client's `planned_uses` are analyzed without the grid.
+
+    `ignores_rounding` gives the epsilons of release 0.5, from which its runs derive their noise and their limits.
+    """
 
     planned_uses: tuple[int, ...] = ()
+    ignores_rounding: bool = False
 
     def __post_init__(self) -> None:
         if problem := explain_missing_library():
@@ -52,10 +59,10 @@ class PldMechanisms(Mechanisms):
             return epsilons
         # If many clients have their own noise, the grid is too coarse to be worth its time.
         if not self.planned_uses or self._count_sampled() <= GRID_MECHANISMS:
-            epsilons = np.minimum(epsilons, _compute_each(*self._round_onto_grid(uses), delta))
+            epsilons = np.minimum(epsilons, self._compute_each(*self._round_onto_grid(uses), delta))
         if self.planned_uses:
             planned = np.array(self.planned_uses)
-            at_end = _compute_each(self.rates, self.multipliers, planned, delta)
+            at_end = self._compute_each(self.rates, self.multipliers, planned, delta)
             epsilons = np.where(uses <= planned, np.minimum(epsilons, at_end), epsilons)
         return epsilons
 
@@ -77,6 +84,8 @@ class PldMechanisms(Mechanisms):
         is_renyi = self.compute_epsilons(uses, delta) == self._renyi.compute_epsilons(uses, delta)
         if count := int(is_renyi[uses > 0].sum()):
             note = f"the Renyi bound for {count} of {len(uses)} clients, for which pld gives no smaller one"
+            if self._has_too_many_uses(self.rates, self._round_onto_grid(uses)[2], delta).any():
+                note += f"; its rounding errors allow {delta / MIN_DELTA_PER_USE:.3g} sampled steps at this delta"
             return {"accountant": "pld", "accountant_note": note}
         return {"accountant": "pld"}
 
@@ -87,8 +96,19 @@ class PldMechanisms(Mechanisms):
             return "pld has no analysis of cohorts of fixed size"
         return f"pld is not accurate for sampling with a delta below {MIN_DELTA:g}" if delta < MIN_DELTA else None
 
+    def _has_too_many_uses(self, rates: Vector | float, uses: Vector | float, delta: float) -> Any:
+        limit = inf if self.ignores_rounding else round(delta / MIN_DELTA_PER_USE)
+        return np.logical_and(rates < 1, uses > limit)
+
+    def _compute_each(self, rates: Vector, multipliers: Vector, uses: Vector, delta: float) -> Vector:
+        is_inexact = self._has_too_many_uses(rates, uses, delta)
+        table = np.column_stack([rates, multipliers, np.where(is_inexact, 0, uses)])
+        cases, index = np.unique(table, axis=0, return_inverse=True)
+        epsilons = np.array([compute_epsilon(*case, delta) for case in cases.tolist()])
+        return np.where(is_inexact, inf, epsilons[index.reshape(-1)])
+
     def _find_noise(self, rate: float, multiplier: float, uses: float, budget: float, delta: float) -> float:
-        if not uses or self._explain_missing_analysis(delta):
+        if not uses or self._explain_missing_analysis(delta) or self._has_too_many_uses(rate, uses, delta):
             return super()._find_noise(rate, multiplier, uses, budget, delta)
 
         def compute_at(sigma: float) -> float:
@@ -131,14 +151,12 @@ def _round_up(values: Vector, points_per_decade: int) -> Vector:
     return rounded
 
 
-def _compute_each(rates: Vector, multipliers: Vector, uses: Vector, delta: float) -> Vector:
-    cases, index = np.unique(np.column_stack([rates, multipliers, uses]), axis=0, return_inverse=True)
-    return np.array([compute_epsilon(*case, delta) for case in cases.tolist()])[index.reshape(-1)]
-
-
 @lru_cache(maxsize=1 << 17)
 def compute_epsilon(rate: float, multiplier: float, uses: float, delta: float) -> float:
-    """Return a bound on epsilon after `uses` runs with Poisson sampling, or infinity beyond this module's limits."""
+    """Return a bound on epsilon after `uses` runs with Poisson sampling, or infinity beyond this module's limits.
+
+    The caller must respect MIN_DELTA and MIN_DELTA_PER_USE.
+    """
     import dp_accounting
 
     if not uses:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from fedsim.core import PeerRule
 from fedsim.data.partitions.natural import Natural
 from fedsim.models.lora import find_lora
+from fedsim.privacy.pld import MAX_USES, MIN_DELTA, MIN_DELTA_PER_USE
 from fedsim.scenario.checks.idle_settings import find_zero_rate
 from fedsim.scenario.checks.strategy.privacy import was_epsilon_corrected
 from fedsim.scenario.misread_inputs import (
@@ -122,7 +123,22 @@ def _could_stop_on_unchanged_model(scenario: Scenario) -> bool:
     return can_be_empty or waits or find_zero_rate(scenario, scenario.rounds) is not None
 
 
+def _could_exceed_precision_of_pld(scenario: Scenario) -> bool:
+    privacy = scenario.privacy
+    if privacy is None or privacy.accountant != "pld" or privacy.delta is None or privacy.kind == "local":
+        return False
+    steps = 1 if privacy.kind == "central" else scenario.client.local_steps or MAX_USES
+    # The grid rounds the uses up by at most an eighth.
+    return MIN_DELTA <= privacy.delta < MIN_DELTA_PER_USE * min(1.125 * scenario.rounds * steps, MAX_USES)
+
+
 NUMERICAL_FIXES = (
+    NumericalFix(
+        5,
+        _could_exceed_precision_of_pld,
+        "The epsilon of pld for many steps and a small delta",
+        ("dp_epsilon", "dp_epsilon_mean", *(f"dp_epsilon_by_tenth.{tenth}" for tenth in range(1, 11))),
+    ),
     NumericalFix(5, misread_client_files, "The reading of an availability matrix, trace, device file or graph"),
     NumericalFix(5, misread_split_file, "The reading of a split file"),
     NumericalFix(5, classified_masks, "Reading folders of images and masks as classes"),

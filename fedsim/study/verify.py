@@ -178,9 +178,8 @@ def _rerun_rounds_and_compare(
         remarks = [f"{', '.join(past.unhashed_inputs)}: not hashed when the run began"] if past.unhashed_inputs else []
         remarks += warnings
         if corrected:
-            remarks.append(
-                "bytes and simulated time were not compared, because an earlier release counted them wrongly"
-            )
+            counts = "epsilons" if "dp_epsilon" in corrected else "bytes and simulated time"
+            remarks.append(f"{counts} were not compared, because an earlier release counted them wrongly")
         if result.differences and past.began_in_old_format:
             remarks += past.bug_fix_warnings or [OLDER_RELEASE_NOTE]
         return replace(result, differences=(*checkpoint_errors, *result.differences), remark="\n".join(remarks))

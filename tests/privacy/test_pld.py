@@ -5,10 +5,12 @@ from importlib import metadata
 import numpy as np
 import pytest
 from scipy.optimize import brentq
+from scipy.special import logsumexp
 from scipy.stats import norm
 
 import fedsim
 from fedsim.core import ScenarioError
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.experiment.privacy_plan import predict_privacy
 from fedsim.privacy import pld
@@ -16,6 +18,7 @@ from fedsim.privacy.description import describe_guarantee
 from fedsim.privacy.ledger import Mechanisms
 from fedsim.privacy.pld import PldMechanisms
 from fedsim.scenario import from_dict
+from fedsim.scenario.numerical_fixes import list_corrected_counts
 from tests.combinations.cases import Result, change
 from tests.privacy.conftest import DIGITS, QUADRATIC, private, read_two_epsilons
 
@@ -85,12 +88,64 @@ def test_the_grid_lies_between_the_library_and_the_renyi_bound(monkeypatch):
     assert (epsilons < Mechanisms(rates, noises).compute_epsilons(uses, 1e-5)).all()
 
 
-@pytest.mark.parametrize(("uses", "delta"), [(10, 1e-13), (1e9, 1e-5)])
+@pytest.mark.parametrize(("uses", "delta"), [(10, 1e-13), (1e9, 1e-5), (101, 1e-10), (20_000, 1e-8)])
 def test_beyond_its_limits_it_uses_the_renyi_bound_and_says_so(uses, delta):
     mechanism, uses = (np.array([0.1]), np.ones(1)), np.array([uses])
     tight = PldMechanisms(*mechanism)
     assert tight.compute_epsilons(uses, delta) == Mechanisms(*mechanism).compute_epsilons(uses, delta)
     assert "accountant_note" in tight.describe_accountant(uses, delta)
+
+
+def compute_true_delta(rate, noise, steps, epsilon):
+    """Invert the moment generating function of the privacy loss along a line through its saddle point."""
+    x = np.linspace(-16 * noise, 16 * noise + 40, 4001)
+    losses = np.log1p(rate * np.expm1((2 * x - 1) / (2 * noise**2)))
+    log_mass = losses - x**2 / (2 * noise**2)
+    log_mass -= logsumexp(log_mass)
+
+    def compute_log_integrand(z):
+        return steps * logsumexp(np.outer(z, losses) + log_mass, axis=1) - epsilon * z - np.log(z * (z + 1))
+
+    orders = np.geomspace(0.1, 30, 100)
+    saddle = orders[compute_log_integrand(orders).argmin()]
+    heights = np.linspace(0, 8 * saddle, 400)
+    values = np.exp(compute_log_integrand(saddle + 1j * heights)).real
+    return (values.sum() - values[0] / 2) * heights[1] / np.pi
+
+
+@pytest.mark.parametrize(
+    ("rate", "noise", "steps", "delta", "is_tight"),
+    [(0.01, 2, 1e6, 1e-10, False), (0.01, 2, 1e6, 1e-6, True), (0.02, 2, 1e4, 1e-8, True), (0.3, 4, 100, 1e-10, True)],
+)
+def test_it_is_never_below_the_true_epsilon_with_sampling(rate, noise, steps, delta, is_tight):
+    (epsilon,) = PldMechanisms(np.array([rate]), np.array([noise], float)).compute_epsilons(np.array([steps]), delta)
+    assert 0.5 * is_tight < compute_true_delta(rate, noise, steps, epsilon) / delta <= 1
+
+
+@pytest.mark.parametrize("noise", ["auto", 1.0])
+def test_a_run_of_release_0_5_keeps_its_noise_and_limits_and_reports_the_corrected_epsilon(noise, monkeypatch, caplog):
+    keys = private("dp_sgd", noise=noise, budget=3, delta=1e-10) | PLD
+    keys |= {"data.clients": 2, "rounds": 300, "client.batch_size": 16, "participation": {"kind": "full"}}
+    scenario = from_dict(change(DIGITS, keys))
+
+    def plan(experiment):
+        cohorts = [experiment.process.cohort(round).tolist() for round in range(1, 301)]
+        return experiment.scenario.privacy.get_noise(0), cohorts
+
+    with monkeypatch.context() as patch:
+        patch.setattr(pld, "MIN_DELTA_PER_USE", 1e-30)
+        planned = plan(build_experiment(scenario))
+    new = build_experiment(scenario)
+    assert plan(new) != planned
+    assert predict_privacy(new)["epsilon"] <= 3
+    assert not caplog.records
+
+    with loading_saved_scenario(first_format=4):
+        stored = build_experiment(scenario)
+    assert plan(stored) == planned
+    assert predict_privacy(stored)["epsilon"] > 3
+    assert "privacy.budget" in caplog.text
+    assert "dp_epsilon" in list_corrected_counts(scenario, 4)
 
 
 def test_a_budget_buys_the_most_trainings_that_fit():

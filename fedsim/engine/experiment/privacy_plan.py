@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
@@ -20,8 +21,12 @@ from fedsim.participation.buffered.arrival_schedule import list_client_ids_of_jo
 from fedsim.participation.buffered.simulated_schedule import SimulatedAsyncSchedule
 from fedsim.participation.training_limits import ProcessWithTrainingLimits
 from fedsim.privacy.config import ClientSidePrivacy
+from fedsim.privacy.ledger import Mechanisms
 from fedsim.privacy.noise import MAX_NOISE
+from fedsim.privacy.pld import PldMechanisms
 from fedsim.scenario.checks.privacy_validity import WITHOUT_DELTA, check_epsilon_is_valid
+
+log = logging.getLogger(__name__)
 
 
 def apply_budget(experiment: Experiment) -> Experiment:
@@ -34,7 +39,8 @@ def apply_budget(experiment: Experiment) -> Experiment:
         mechanisms, uses = privacy.describe_training(sizes, scenario.client)
         # A client that the schedule leaves out can afford one training, in case the run is extended.
         planned = np.maximum(_count_trainings(experiment, privacy.planned_rounds or scenario.rounds), 1)
-        noises = privacy.apply_accountant(mechanisms).find_least_noise(planned * uses, privacy.budget, privacy.delta)
+        mechanisms = _as_first_planned(privacy.apply_accountant(mechanisms), experiment)
+        noises = mechanisms.find_least_noise(planned * uses, privacy.budget, privacy.delta)
         if noises.max() > MAX_NOISE:
             raise ScenarioError(
                 f"privacy.budget: no noise up to 1e6 reaches an epsilon of {privacy.budget:g}; raise it"
@@ -45,7 +51,11 @@ def apply_budget(experiment: Experiment) -> Experiment:
         experiment = replace(experiment, scenario=replace(scenario, privacy=privacy))
     assert privacy.budget is not None and privacy.delta is not None  # noqa: PT018
     mechanisms, uses = privacy.describe_noisy_training(sizes, scenario.client)
-    limits = mechanisms.count_affordable(uses, privacy.budget, privacy.delta)
+    planner = _as_first_planned(mechanisms, experiment)
+    limits = planner.count_affordable(uses, privacy.budget, privacy.delta)
+    if planner is not mechanisms:
+        trainings = np.minimum(limits, _count_trainings(experiment, scenario.rounds))
+        _warn_above_budget(mechanisms.compute_epsilons(1.0 * trainings * uses, privacy.delta).max(), privacy.budget)
     if not limits.any():
         least = mechanisms.compute_epsilons(uses.astype(np.float64), privacy.delta).min()
         text = f"no client can afford one training, which costs an epsilon of at least {least:.4g}"
@@ -58,6 +68,23 @@ def apply_budget(experiment: Experiment) -> Experiment:
         text = f"the listed arrivals make client {over[0]} train more often than it can afford ({limits[over[0]]})"
         raise ScenarioError(f"privacy.budget: {text}; raise the budget or the noise")
     return experiment
+
+
+def _as_first_planned(mechanisms: Mechanisms, experiment: Experiment) -> Mechanisms:
+    """Return the accountant from which the run took its noise and its limits when it began."""
+    if isinstance(mechanisms, PldMechanisms) and experiment.began_before_format(5):
+        return replace(mechanisms, ignores_rounding=True)
+    return mechanisms
+
+
+def _warn_above_budget(epsilon: float, budget: float) -> None:
+    if epsilon > budget:
+        log.warning(
+            "privacy.budget: is %g, but this run reaches an epsilon of %.4g; it keeps the noise and the limits that it "
+            "took from an earlier pld, which ignored its rounding errors; start a new run to stay within the budget",
+            budget,
+            epsilon,
+        )
 
 
 def _count_trainings(experiment: Experiment, rounds: int) -> Ids:
