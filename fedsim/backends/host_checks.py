@@ -26,6 +26,11 @@ def describe_build() -> str | None:
     return version and f"{version}+{_hash_sources()}"
 
 
+def has_portable_build() -> bool:
+    """Return whether this process's library is the build in plain C, which is far slower than PyTorch."""
+    return library.describe_library() is not None and bool(library.load_library().fedsim_is_portable())
+
+
 def require_library(version: str | None, where: str) -> None:
     """Raise NativeLibraryError unless this process has a stored run's version, or a driver's `describe_build()`."""
     if version is None:
@@ -37,9 +42,11 @@ def require_library(version: str | None, where: str) -> None:
 
 
 def describe_hardware(device: str) -> dict[str, str]:
-    """Return this machine's architecture and processor, and its GPU if it trains on one."""
+    """Return this machine's architecture and processor, and its GPU or a portable library if it has one."""
     hardware = {"architecture": platform.machine(), "processor": get_processor_name()}
-    return hardware if device == "cpu" else hardware | {"gpu": gpu.get_gpu_name()}
+    if device != "cpu":
+        return hardware | {"gpu": gpu.get_gpu_name()}
+    return hardware | {"library": "portable"} if has_portable_build() else hardware
 
 
 @dataclass
@@ -63,10 +70,15 @@ class HardwareCheck:
             parts.append("processor")
         *known, own = (" ".join(kind.get(part, "") for part in parts) for kind in (*self.kinds, hardware))
         if known and own not in known:
+            effect = "rounding, dropout masks and DP-SGD's noise" if "gpu" in hardware else "rounding"
             self.notice(
-                f"{host} has {own}, but another host has {known[0]}, so rounding may depend on where a client trains; "
+                f"{host} has {own}, but another host has {known[0]}, so {effect} may depend on where a client trains; "
                 "use machines of one kind for bitwise identical results",
                 kind="hardware",
             )
-        if hardware not in self.kinds:
-            self.kinds.append(hardware)
+        if hardware in self.kinds:
+            return
+        self.kinds.append(hardware)
+        if self.is_portable and hardware.get("library") == "portable":
+            text = f"{host} trains with a portable build of the native library, which is far slower"
+            self.notice(f"{text}; run `{library.BUILD_COMMAND}` there, or set client.kernel: torch", kind="kernel")

@@ -1,5 +1,6 @@
 """All hosts of a run train with the same version of the native library, or none does."""
 
+import ctypes
 import json
 import os
 from uuid import uuid4
@@ -11,10 +12,10 @@ from flwr.supercore.task_identity import TaskIdentity
 import fedsim
 from fedsim.backends.flower.client_app import NodeClientApp
 from fedsim.backends.host import Host
-from fedsim.backends.host_checks import HardwareCheck, NativeLibraryError
+from fedsim.backends.host_checks import HardwareCheck, NativeLibraryError, describe_hardware, has_portable_build
 from fedsim.backends.host_worker import Worker
 from fedsim.backends.processes.grid import ProcessGrid
-from fedsim.clients.kernels.native import library
+from fedsim.clients.kernels.native import build, library
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.open_backend import open_training_backend
 from fedsim.engine.run.run import execute_run
@@ -201,3 +202,25 @@ def test_other_hardware_is_reported_once_if_it_matters(client, gpu, differs, war
     for hardware in (first, first | {differs: "b"}) * 2:
         check.add("host", hardware)
     assert (len(texts), len(check.kinds)) == (warnings, 2)
+    assert all(("DP-SGD" in text) == bool(gpu) for text in texts)
+
+
+def test_portable_build_serves_stored_and_native_runs_but_not_a_new_auto_run(tmp_path, monkeypatch, expected):
+    assert not has_portable_build()
+    run(tmp_path / "stored", build_scenario(rounds=1))
+    monkeypatch.setattr(library.load_library(), "fedsim_is_portable", lambda: 1)
+    assert result(fedsim.resume(tmp_path / "stored", rounds=2).summary) == expected["native", 2]
+    assert result(run(tmp_path / "native", build_scenario("native"))[0]) == expected["native", 2]
+    assert result(run(tmp_path / "auto", build_scenario())[0]) == expected["torch", 2]
+    assert result(fedsim.resume(tmp_path / "auto", rounds=3).summary) == expected["torch", 3]
+
+    texts = []
+    check = HardwareCheck(lambda text, kind: texts.append(text), True)
+    for host in ("first", "second"):
+        check.add(host, describe_hardware("cpu"))
+    assert ["portable" in text for text in texts] == [True]
+
+
+@pytest.mark.full
+def test_portable_build_says_that_it_is_one(tmp_path):
+    assert ctypes.CDLL(str(build.build_library(tmp_path, portable=True))).fedsim_is_portable() == 1

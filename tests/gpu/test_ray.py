@@ -1,10 +1,13 @@
 """GPU hosts on Ray."""
 
+from pathlib import Path
+
 import pytest
 import torch
 
 import fedsim
 from fedsim.core import CapacityError
+from fedsim.engine.run.folder import RunMetadata
 from tests.gpu.scenarios import own, parameters, run, scenario
 
 pytestmark = pytest.mark.ray
@@ -62,3 +65,15 @@ def test_hosts_that_cannot_fit_are_rejected_before_ray_starts(monkeypatch):
     monkeypatch.setattr("fedsim.backends.ray.session.open_ray_session", lambda *_: pytest.fail("Ray was started"))
     with pytest.raises(CapacityError, match=r"engine\.gpus_per_host"):
         run(scenario(engine=RAY | {"hosts": 2, "gpus_per_host": torch.cuda.device_count()}))
+
+
+@pytest.mark.full
+def test_auto_records_the_kernel_of_the_gpu_hosts_if_the_main_process_has_no_gpu(cluster, monkeypatch):
+    monkeypatch.setattr("fedsim.clients.gpu.list_visible_gpus", list)
+    source = scenario(model={"name": "mlp_dropout", "hidden": [24]})
+    assert run(source, "auto")["engine"]["training"].startswith("native")
+    summary = run(source | {"engine": RAY | {"address": cluster}}, "auto")
+    recorded = RunMetadata.read(Path(summary["folder"]))
+    assert summary["engine"]["device"] == "cuda"
+    assert "native_kernel" not in summary["versions"]
+    assert (recorded.library, recorded.rules.native) == (None, False)

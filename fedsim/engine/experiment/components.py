@@ -15,7 +15,7 @@ from flwr.app import RecordDict
 from fedsim.attacks.base import ReportAttack
 from fedsim.backends import flower_records
 from fedsim.backends.host import HostSettings
-from fedsim.backends.host_checks import describe_build
+from fedsim.backends.host_checks import describe_build, has_portable_build
 from fedsim.clients import gpu, reproducible_numerics
 from fedsim.clients.custom.kernel import CustomTrainingFactory
 from fedsim.clients.custom.user_training_class import UserClassTrainingFactory
@@ -439,6 +439,8 @@ class Experiment:
         if self.device != "cpu":
             # The main process builds its trainer on the CPU, which must choose as the hosts do.
             refuse_if_required(work, f"it runs on a CPU, and engine.device is {self.device}")
+            return replace(work, kernel="torch")
+        if work.kernel == "auto" and self.first_format is None and has_portable_build():
             return replace(work, kernel="torch")
         layers = tuple(
             hook.feature_layer for hook in list_client_hooks(self.scenario) if hasattr(hook, "feature_layer")

@@ -293,13 +293,20 @@ class RunSession:
             if not self.is_new or work.kernel == "native":
                 raise
             notice(f"{error}. All hosts train with PyTorch, which is slower", kind="kernel")
-            self.scenario = replace(self.scenario, client=replace(work, rules=replace(work.rules, native=False)))
-            self.experiment = replace(self.experiment, scenario=self.scenario)
-            self._write_metadata()
+            self._record_pytorch_kernel()
             return self._open_backend(stack)
+        # Under `device: auto`, a cluster's hosts may have GPUs although this machine has none.
+        if grid.device != "cpu" and self.experiment.native_library and self.experiment.first_format is None:
+            self._record_pytorch_kernel()
         if (problem := self.experiment.trainer.library_problem) and grid.device == "cpu":
             notice(f"this run trains with PyTorch, which is slower, because {problem}", kind="kernel")
         return grid
+
+    def _record_pytorch_kernel(self) -> None:
+        work = self.scenario.client
+        self.scenario = replace(self.scenario, client=replace(work, rules=replace(work.rules, native=False)))
+        self.experiment = replace(self.experiment, scenario=self.scenario)
+        self._write_metadata()
 
     def _open_backend_and_train(self, shutdown: ExitStack) -> Suspendable[str]:
         """Start the workers, run the training rounds, and return the run's status, such as "completed".
