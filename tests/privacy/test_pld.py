@@ -122,7 +122,7 @@ def test_it_is_never_below_the_true_epsilon_with_sampling(rate, noise, steps, de
     assert 0.5 * is_tight < compute_true_delta(rate, noise, steps, epsilon) / delta <= 1
 
 
-@pytest.mark.parametrize("noise", ["auto", 1.0])
+@pytest.mark.parametrize("noise", ["auto", 1.15])
 def test_a_run_of_release_0_5_keeps_its_noise_and_limits_and_reports_the_corrected_epsilon(noise, monkeypatch, caplog):
     keys = private("dp_sgd", noise=noise, budget=3, delta=1e-10) | PLD
     keys |= {"data.clients": 2, "rounds": 300, "client.batch_size": 16, "participation": {"kind": "full"}}
