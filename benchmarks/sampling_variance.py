@@ -35,7 +35,16 @@ RULES: dict[str, dict[str, Any]] = {
 }
 LINEAR = ("linear", "linear-fedvarp", "linear-unequal")
 PERIODS = ((1, 100), (51, 150))
-SCENARIO = Path(__file__).resolve().parents[1] / "scenarios" / "first-comparison.yaml"
+SCENARIO = {
+    "name": "digits",
+    "data": {"dataset": "digits", "clients": 100, "partition": {"kind": "dirichlet", "alpha": 0.1}},
+    "model": {"name": "linear"},
+    "client": {"local_steps": 5, "batch_size": 16, "lr": 0.2},
+    "participation": {
+        "kind": "bernoulli",
+        "probabilities": {"law": "label_dirichlet", "alpha": 0.1, "mean": 0.1, "min": 0.02},
+    },
+}
 
 
 def build_workload(name: str, folder: Path) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -75,7 +84,7 @@ def measure_cost(name: str, folder: Path, turns: int) -> str:
 
 def measure_accuracy(rules: Sequence[str], seeds: int) -> Iterator[str]:
     probe = {"every": 1, "draws": 50, "family": [RULES["mifa"]]}
-    common = {"rounds": 150, "probe": probe, "compare": None, "engine": {"kind": "serial"}}
+    common = {"rounds": 150, "probe": probe, "engine": {"kind": "serial"}}
     for name in rules:
         ratios: dict[tuple[int, int], list[float]] = {period: [] for period in PERIODS}
         for seed in range(seeds):

@@ -28,7 +28,12 @@ from fedsim.clients.node import Node, PreparedTrainingTask
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.update_validation import UpdateValidatingTrainer
 from fedsim.core import Failure, Reply, Task
-from fedsim.core.aggregation_requests import LinearSum, SumRequest, add_training_statistics, join_partial_replies
+from fedsim.core.aggregation_requests import (
+    LinearSum,
+    NodeRequest,
+    add_training_statistics,
+    join_partial_replies,
+)
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import AsyncTrainingJobs, ClientTrainingJob
@@ -177,7 +182,7 @@ class BufferedAsyncNode(Node):
         `delivered` has the clients of the earlier parts, and `last` says whether no part follows.
         """
         clients = task.clients[positions]
-        sums: dict[str, SumRequest] = {}
+        sums: dict[str, NodeRequest] = {}
         for name, request in task.sums.items():
             if request.over == "cohort":
                 sums[name] = request.select_clients(positions)

@@ -182,6 +182,16 @@ def read(run):
     return read_rounds_csv(run.folder).set_index("round")
 
 
+@pytest.mark.slow
+@pytest.mark.full
+@pytest.mark.parametrize("rule", [FedAvg(), FedVARP(), FIXED["inverse"], FedStale(), MIFA()], ids=lambda r: r.name)
+def test_the_mean_on_the_digits_is_near_that_of_the_probe(rule, tmp_path):
+    scenario = README | {"probe": {"every": 1, "draws": 50, "family": [{"name": "mifa"}]}}
+    runs = (fedsim.run(scenario, strategy=rule, seed=seed, out=tmp_path / str(seed)) for seed in range(3))
+    means = [run.rounds.groupby("metric")["value"].mean() for run in runs]
+    assert np.mean([mean[NAME] / mean["probe_variance.this"] for mean in means]) == pytest.approx(1, abs=0.2)
+
+
 def test_worker_processes_give_the_same_bits(two_hosts, tmp_path):
     scenario = README | {"rounds": 6, "strategy": {"name": "fedvarp"}, "faults": {"crash": 0.2}}
     scenario |= {"on_client_error": "drop", "client": README["client"] | {"schedule": {"kind": "inverse_sqrt"}}}

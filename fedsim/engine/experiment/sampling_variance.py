@@ -6,13 +6,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.core.client_clustering import ClusteredStrategy
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import is_built_in_metric
 from fedsim.metrics.sampling_summary import summarize_estimates
 from fedsim.privacy.config import ClientSidePrivacy
 from fedsim.server.held_out_clients import renumber_options
 from fedsim.server.sampling_variance import EstimateSamplingVariance, plan_estimate
-from fedsim.strategies.clusters.clustered import ClusteredStrategy
 from fedsim.strategies.stock import StockFlowerStrategy
 
 if TYPE_CHECKING:
