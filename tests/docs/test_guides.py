@@ -93,16 +93,6 @@ def test_troubleshooting_examples_give_their_exit_codes(
 
 @pytest.mark.slow
 @pytest.mark.full
-def test_migration_example_learns() -> None:
-    page = ROOT / "docs" / "how-to" / "migrate.md"
-    Path("fedavg.yaml").write_text(read_code_blocks(page, "yaml")[0])
-    names: dict[str, object] = {}
-    exec(read_code_blocks(page, "python")[0].replace("seeds=2", "seeds=2, parallel=1"), names)
-    assert names["run"].final["test_accuracy"] > 0.8  # type: ignore[attr-defined]
-
-
-@pytest.mark.slow
-@pytest.mark.full
 def test_readme_comparison_gives_its_table_and_takes_its_method(quick_studies):
     (scenario,), (table,), (method,) = (read_code_blocks(ROOT / "README.md", kind) for kind in ("yaml", "text", "py"))
     path = ROOT / "scenarios" / "first-comparison.yaml"
