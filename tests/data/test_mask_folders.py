@@ -144,19 +144,23 @@ def test_the_folders_are_classes_on_request_and_in_a_stored_run(tmp_path):
     assert describe_numerical_fixes(scenario, 4)
 
 
+@pytest.mark.slow
 def test_ten_times_the_images_need_about_the_same_memory(tmp_path):
-    def measure_peak(count):
+    def prepare(count):
         masks = np.broadcast_to(np.tri(128, dtype=np.uint8), (count, 128, 128))
         write(tmp_path / str(count), masks, images=np.broadcast_to(masks[:, None], (count, 3, 128, 128)))
         sections = {"rounds": 1, "evaluate": {"batch_size": 4}}
-        scenario = make(tmp_path / str(count), {"clients": 2, "size": 128, "test_fraction": 0.5}, **sections)
+        return make(tmp_path / str(count), {"clients": 2, "size": 128, "test_fraction": 0.5}, **sections)
+
+    def measure_peak(scenario, out):
         tracemalloc.start()
         try:
-            fedsim.run(scenario, out=tmp_path / str(count) / "run")
+            fedsim.run(scenario, out=tmp_path / out)
             return tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
 
-    measure_peak(8)  # The first run imports modules.
-    # The 180 further masks would take 24 MB.
-    assert measure_peak(200) < measure_peak(20) + 2e6
+    few, many = prepare(16), prepare(160)
+    fedsim.run(few, out=tmp_path / "imports")
+    # The 144 further masks would take 19 MB.
+    assert measure_peak(many, "many") < measure_peak(few, "few") + 1e6
