@@ -19,6 +19,7 @@ from fedsim.participation.devices import build_process_and_clock
 from fedsim.scenario.checks.consistency import names_client_file
 from fedsim.scenario.scenario import Scenario
 from fedsim.strategies.gossip import Gossip
+from fedsim.tabular.skipped_rows import trying_reading
 
 _COMPARED_ROUNDS = 10_000
 
@@ -59,7 +60,7 @@ def left_maps_in_place(scenario: Scenario) -> bool:
 def _reads_differently(scenario: Scenario, read: Callable[[Scenario], list[Any]]) -> bool:
     def read_as_in(first_format: int) -> list[Any] | None:
         try:
-            with loading_saved_scenario(first_format=first_format):
+            with loading_saved_scenario(first_format=first_format), trying_reading():
                 return read(scenario)
         except ScenarioError:
             return None

@@ -6,6 +6,8 @@ import logging
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
@@ -15,6 +17,7 @@ from fedsim.tabular.row_readers import Record, is_blank_row
 from fedsim.tabular.text_column import TextColumn
 
 log = logging.getLogger(__name__)
+_is_trial: ContextVar[bool] = ContextVar("is_trial", default=False)
 
 ABOVE, EMPTY, COMMENT = "above the table", "empty", "read as a comment"
 REPEATED, MERGED, SUMMARY = "repeating the header", "merged into one cell", "holding totals or averages"
@@ -112,8 +115,18 @@ def warn_once(path: Path, warning: str) -> None:
 
 def warn_about_reading(path: Path, doubt: str | None) -> None:
     """Warn once about how a file was understood, if there is a doubt."""
-    if doubt is not None:
+    if doubt is not None and not _is_trial.get():
         warn_once(path, f"warning: {doubt}")
+
+
+@contextmanager
+def trying_reading() -> Iterator[None]:
+    """Silence `warn_about_reading` for a reading that no run uses."""
+    token = _is_trial.set(True)
+    try:
+        yield
+    finally:
+        _is_trial.reset(token)
 
 
 def count_summary_rows(columns: Sequence[TextColumn], last_rows: Sequence[list[str]], labels: Sequence[int]) -> int:

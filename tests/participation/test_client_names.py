@@ -146,13 +146,14 @@ def test_a_trace_with_names_can_be_fitted(tmp_path):
 
 
 @pytest.mark.parametrize(("label", "is_affected"), [(1, True), (0, False)])
-def test_a_stored_run_keeps_its_reading_and_is_flagged_only_if_that_was_wrong(tmp_path, label, is_affected):
+def test_a_stored_run_keeps_its_reading_and_is_flagged_only_if_that_was_wrong(tmp_path, caplog, label, is_affected):
     scenario = prepare_trace(tmp_path, [1, 2, 3, 4], label)
     with loading_saved_scenario(first_format=4):
         experiment = build_experiment(scenario)
     assert experiment.process.cohort(1).tolist() == [label]
     assert scenario.participation.process(experiment.environment_info).cohort(1).tolist() == [label]
     assert bool(describe_numerical_fixes(scenario, 4)) == is_affected
+    assert "client_ids" not in caplog.text
 
 
 def test_a_stored_run_keeps_its_matrix(tmp_path):
