@@ -69,6 +69,8 @@ log = logging.getLogger(__name__)
 LARGE_BATCH_BYTES = 16 << 20
 """After a batch of this size, evaluation returns the freed memory to the system."""
 _TRIAL_SEED = 1
+_JOINED_OUTPUTS = 1 << 16
+"""The native library evaluates consecutive test batches until they have about so many outputs."""
 
 
 @dataclass(frozen=True)
@@ -425,8 +427,7 @@ class Evaluator:
         """
         losses, outputs, measured = [], [], []
         with self._load_model_for_evaluation(params) as is_independent:
-            for number in chunks:
-                output, y, is_large = self._run_test_batch(number)
+            for output, y, is_large in self._run_test_batches(chunks):
                 if self._loss.couples_examples:
                     outputs.append(output.float().cpu().numpy().copy())
                 else:
@@ -439,6 +440,20 @@ class Evaluator:
                     release_freed_memory()
             parts = outputs or torch.stack(losses).tolist()
             return EvaluationChunkResults([*zip(parts, measured, strict=True)], is_independent())
+
+    def _run_test_batches(self, chunks: range) -> Iterator[tuple[Tensor, Tensor, bool]]:
+        """Yield `_run_test_batch` of each batch. The native library runs many in a row, which spares the caches."""
+        forward, size, test = self._forward, self.batch_size, self._test
+        needs_no_copy = isinstance(test.x, np.ndarray) and test.x.dtype == np.float32 and test.x.flags.c_contiguous
+        if not (isinstance(forward, NativeForward) and needs_no_copy and chunks.step == 1) or self._from_features:
+            yield from map(self._run_test_batch, chunks)
+            return
+        count = max(1, _JOINED_OUTPUTS // (size * forward.num_outputs))
+        for first in chunks[::count]:
+            rows = slice(first * size, min(first + count, chunks.stop) * size)
+            outputs = forward.run_batches(as_readonly_tensor(test.x[rows], self._device), size)
+            for output, y in zip(outputs, copy_to_tensor(test.y[rows], self._device).split(size), strict=True):
+                yield output, y.clone(), False
 
     def _run_test_batch(self, number: int) -> tuple[Tensor, Tensor, bool]:
         """Return a test batch's outputs and targets, and whether large inputs were read for it."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from math import prod
+
 import torch
 from torch import Tensor, nn
 
@@ -26,6 +29,7 @@ class NativeForward:
     def __init__(self, module: nn.Module, input_shape: Shape, rules: NumericRules) -> None:
         program = lower_module(module, input_shape, rules=rules)
         self._network = Network(program, for_training=False)
+        self.num_outputs = prod(program.output_shape)
         self._weights = program.allocate_vector()
         parts = torch.from_numpy(self._weights).split_with_sizes(program.sizes)
         for weight, part in zip(list_trainable_parameters(module), parts, strict=True):
@@ -35,3 +39,13 @@ class NativeForward:
         network = self._network
         network.load(self._weights, network.program.statistics.read())
         return network.predict(network.draw_masks(Batch.from_tensors(x)))
+
+    def run_batches(self, x: Tensor, size: int) -> Iterator[Tensor]:
+        """Return the outputs of consecutive batches of `size` examples, with the bits that one call for each gives."""
+        network, program = self._network, self._network.program
+        if program.dropouts or program.batch_norms:
+            return map(self, x.split(size))
+        network.load(self._weights, program.statistics.read())
+        parts = [part for batch in Batch.from_tensors(x).split(size) for part in batch.split(network.pass_limit)]
+        # Rounding in PyTorch depends on alignment.
+        return map(Tensor.clone, network.forward(*parts)[0].split(size))
