@@ -9,7 +9,9 @@ import pytest
 import torch
 
 import fedsim
+from fedsim.clients import evaluation
 from fedsim.clients.kernels.native import client, memory
+from fedsim.clients.kernels.native.adam import AdamStep
 from fedsim.clients.kernels.native.clipping import can_clip
 from fedsim.clients.kernels.native.examples import Dataset, Examples
 from fedsim.clients.kernels.native.network import Network, Sgd
@@ -119,6 +121,26 @@ def test_clipping_in_the_library_has_the_bits_of_clipping_in_pytorch(function, s
     # Other builds of PyTorch round differently, and then keep the step.
     if function and machine() == "x86_64":
         assert calls[function] >= 2 * before[function] + 8
+
+
+@pytest.mark.parametrize("options", [{"optimizer": "adam"}, {"optimizer": "adamw"}, {"weight_decay": 0.0}])
+def test_adam_in_the_library_has_the_bits_of_adam_in_pytorch(options, run, monkeypatch):
+    settings, take, steps = {"client": {"optimizer": "adam", "weight_decay": 0.1} | options}, AdamStep.take, []
+    monkeypatch.setattr(AdamStep, "take", lambda *arguments: (steps.append(arguments[1].rate), take(*arguments)))
+    found = read_model(run(**settings))
+    assert steps.count(0.05) == 16 or machine() != "x86_64"
+    monkeypatch.setattr(client, "can_take_adam_step", lambda *_: False)
+    assert read_model(run(**settings)).tobytes() == found.tobytes()
+
+
+@pytest.mark.parametrize("joined", [1, 40, 1000])
+def test_test_batches_that_run_in_a_row_give_the_results_of_single_ones(joined, run, monkeypatch):
+    monkeypatch.setattr(evaluation.Evaluator, "batch_size", 5)
+    monkeypatch.setattr(evaluation, "_JOINED_OUTPUTS", joined)
+    found = run(rounds=1).final
+    monkeypatch.setattr(evaluation.Evaluator, "_run_test_batches", lambda self, ks: map(self._run_test_batch, ks))
+    expected = run(rounds=1).final
+    assert (found["test_loss"], found["test_accuracy"]) == (expected["test_loss"], expected["test_accuracy"])
 
 
 def test_the_library_reads_the_same_batches_as_python(run, monkeypatch):

@@ -20,6 +20,7 @@ from torch import Tensor
 from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.batches import Batches
 from fedsim.clients.kernels import data_loading
+from fedsim.clients.kernels.native.adam import AdamStep, can_take_adam_step
 from fedsim.clients.kernels.native.arrays import Floats, as_floats
 from fedsim.clients.kernels.native.built_in_model import BuiltInModel
 from fedsim.clients.kernels.native.clipping import can_clip
@@ -60,6 +61,7 @@ class Workspace:
         self.weights = plan.program.allocate_vector()
         self.is_random = bool(plan.program.dropouts) or (runner.loss.is_custom and not plan.has_cross_entropy)
         self.can_clip = can_clip(self.settings, len(self.weights))
+        self.can_take_adam_step = can_take_adam_step(self.settings, len(self.weights))
 
     @cached_property
     def hooked_networks(self) -> HookedNetworks:
@@ -259,6 +261,9 @@ class Client:
         # The optimizer overwrites the gradient, and a hook may need its own again.
         if gradient is not self._network.gradient:
             np.copyto(self._network.gradient, gradient)
+        if self._adam is not None:
+            self._adam.take(settings)
+            return
         parts = self._split(self._network.gradient)
         self._stacked.apply_gradients(settings, parts, find_unused_tensors(parts, unused))
 
@@ -268,6 +273,16 @@ class Client:
         if lane.settings.frozen or lane.settings.private or (lane.hooks is not None and lane.hooks.loss_hooks):
             return row.split_with_sizes(self._space.plan.program.sizes, 1)
         return (row,)
+
+    @cached_property
+    def _adam(self) -> AdamStep | None:
+        """The library's Adam, if it starts anew and nothing but weight decay changes the gradient."""
+        space, lane, settings, adjustments = self._space, self._lane, self._lane.settings, self._lane.adjustments
+        extras = lane.hooks, lane.earlier_steps, adjustments.on_step, adjustments.shift, adjustments.mask
+        has_extras = any(extra is not None for extra in (*extras, adjustments.adaptive_lr))
+        if not space.can_take_adam_step or has_extras or settings.frozen or settings.decay or settings.work.proximal_mu:
+            return None
+        return AdamStep(space.weights, self._network.gradient, *lane.slots[self._row].reshape(2, -1))
 
     @cached_property
     def _stacked(self) -> StackedClientParameters:

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from fedsim.clients.kernels.native.arrays import Floats
 from fedsim.clients.kernels.native.lowering import lower
 from fedsim.clients.kernels.native.network import Network, Sgd
 from fedsim.clients.kernels.native.statistics import Statistics
@@ -29,13 +30,22 @@ def can_clip(settings: OptimizerStepSettings, size: int) -> bool:
     # To the library, a norm that is 0 in float32 means no clipping.
     clips = c_float(work.clip_norm or 0.0).value > 0
     is_sgd = settings.optimizer.name == "sgd" and not work.nesterov
-    return clips and is_sgd and _rounds_as_pytorch(min(size, _BLOCK + size % _BLOCK))
+    return clips and is_sgd and _rounds_as_pytorch(shorten_for_trial(size))
+
+
+def shorten_for_trial(size: int) -> int:
+    """Return a small number of parameters that takes the same paths through PyTorch's loops."""
+    return min(size, _BLOCK + size % _BLOCK)
+
+
+def draw_trial_vectors(count: int, size: int) -> Floats:
+    """Return an array (count, trials, size + 1). With that gap, PyTorch treats each row as it would a single one."""
+    return np.random.default_rng(0).standard_normal((count, _TRIALS, size + 1), np.float32)
 
 
 @cache
 def _rounds_as_pytorch(size: int) -> bool:
-    # With a gap between the rows, PyTorch treats each as it would a single one.
-    ours = np.random.default_rng(0).standard_normal((5, _TRIALS, size + 1), np.float32)
+    ours = draw_trial_vectors(5, size)
     # Let the last entries decide the norm in half of the trials.
     ours[:, ::2, -9:] *= 8
     theirs = ours.copy()

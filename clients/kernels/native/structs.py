@@ -53,6 +53,14 @@ class Sgd(Structure):
     _fields_ = _declare((c_void_p, "velocity shift start"), (c_float, "rate momentum decay pull clip_norm shift_decay"))
 
 
+class Adam(Structure):
+    _fields_ = _declare(
+        (c_void_p, "weights gradient first second roots"),
+        (c_int64, "size"),
+        (c_float, "decay first_share second_share beta2 shrinkage step_size root_correction eps"),
+    )
+
+
 class Examples(Structure):
     _fields_ = _declare(
         (c_void_p, "x labels rows"),

@@ -87,6 +87,16 @@ typedef struct {
     float rate, momentum, decay, pull, clip_norm, shift_decay;
 } Sgd;
 
+/* adam.c has the equations. `roots` are those of `second`. */
+typedef struct {
+    float *weights;
+    const float *gradient;
+    float *first, *second;
+    const float *roots;
+    Index size;
+    float decay, first_share, second_share, beta2, shrinkage, step_size, root_correction, eps;
+} Adam;
+
 /* A dataset, as [example][channel][row][column], and the examples to read from it. */
 typedef struct {
     const void *x;
@@ -131,11 +141,13 @@ typedef struct {
     const double *rates;
 } Call;
 
-/* The entry points, in network.c and sums.c. */
+/* The entry points, in network.c, adam.c and sums.c. */
 typedef void Entry(Call *call);
 EXPORT Entry fedsim_forward, fedsim_backward, fedsim_differentiate, fedsim_descend, fedsim_train;
 EXPORT Index fedsim_scratch_size(const Call *call);
 EXPORT int fedsim_is_supported(void);
+EXPORT void fedsim_update_moments(const Adam *adam);
+EXPORT void fedsim_take_adam_step(const Adam *adam);
 EXPORT double fedsim_sum_squares(const float *x, Index count);
 EXPORT void fedsim_add_rows(double *sum, const double *w, const float *const *rows, Index count, Index first,
                             Index end);
