@@ -1,6 +1,8 @@
 /* A convolution, with the 2x2 max pooling and the ReLU that may follow it. Its weights are [filter][channel][area]. */
 #include "convolution.h"
 
+#define INDEX_FLOATS ((Index)(sizeof(Index) / sizeof(float)))
+
 static void *reserve(Plan *plan, float *scratch, Index floats) {
     float *start = scratch ? scratch + plan->size : NULL;
     /* A vector that starts in the last pixel of an image may end beyond it. */
@@ -28,8 +30,8 @@ static Plan measure(const Layer *layer) {
     p.x_row = round_up(most((columns - 1) * k->column_stride + k->width, k->left + layer->x.width) * p.in, LANES);
     p.x_image = p.x_rows * p.x_row;
     /* Filters that exceed the cache must serve more tiles each time that they are read. */
-    p.tiles = p.channels * p.out > 1024 ? MAX_TILES : 18;
-    p.group = least(layer->planned_batch, most(1, p.tiles * TILE * TILE / (rows * columns)));
+    p.tiles = p.channels * p.out > CACHED_FILTERS ? MAX_TILES : FEW_TILES;
+    p.images = least(layer->planned_batch, most(1, p.tiles * TILE * TILE / (rows * columns)));
     return p;
 }
 
@@ -37,12 +39,12 @@ static Plan make_plan(const Layer *layer, float *scratch) {
     Plan p = measure(layer);
     const Window *k = &layer->window;
     Index backward = layer->y.gradient != NULL, pixels = p.height * p.width;
-    p.x = reserve(&p, scratch, p.group * p.x_image);
-    p.z = reserve(&p, scratch, most(TILE * p.z_row, p.group * p.z_image));
+    p.x = reserve(&p, scratch, p.images * p.x_image);
+    p.z = reserve(&p, scratch, most(TILE * p.z_row, p.images * p.z_image));
     p.w = reserve(&p, scratch, p.area * p.in * p.out);
     p.bias = reserve(&p, scratch, p.out);
-    p.tap_offsets = reserve(&p, scratch, 2 * p.taps);
-    p.pixel_offsets = reserve(&p, scratch, 2 * p.group * pixels);
+    p.tap_offsets = reserve(&p, scratch, INDEX_FLOATS * p.taps);
+    p.pixel_offsets = reserve(&p, scratch, INDEX_FLOATS * p.images * pixels);
     if (layer->algorithm != DIRECT) {
         bool by_rows = layer->algorithm == WINOGRAD_ROWS;
         Index points = TILE + k->height - 1, planes = by_rows ? points : points * points;
@@ -54,7 +56,7 @@ static Plan make_plan(const Layer *layer, float *scratch) {
         p.m = reserve(&p, scratch, planes * p.m_plane);
         p.du = reserve(&p, scratch, backward * planes * p.u_plane);
     }
-    p.dx = reserve(&p, scratch, backward * p.group * p.x_image);
+    p.dx = reserve(&p, scratch, backward * p.images * p.x_image);
     p.dw = reserve(&p, scratch, backward * k->height * p.run * p.out);
     p.flat = reserve(&p, scratch, backward * STRIP * p.taps);
     p.patches = reserve(&p, scratch, backward * PATCHES * p.area * p.in);
@@ -83,10 +85,10 @@ static Plan begin(const Call *call, const Layer *layer) {
     FOR (i, p.channels)
         FOR (r, k.height)
             FOR (c, k.width) *tap++ = r * p.x_row + c * p.in + i;
-    FOR (n, p.group)
+    FOR (n, p.images)
         FOR (r, p.height)
             FOR (c, p.width) *pixel++ = n * p.x_image + r * k.row_stride * p.x_row + c * k.column_stride * p.in;
-    clear(p.x, p.group * p.x_image + LANES);
+    clear(p.x, p.images * p.x_image + LANES);
     return p;
 }
 
@@ -145,6 +147,7 @@ static bool has_zero_bias(const Call *call, const Layer *layer) {
     return true;
 }
 
+/* x [batch][height][width][channel] -> z [batch][rows][columns][filter] -> y, which pooling halves in both ways */
 void convolution_forward(const Call *call, const Layer *layer) {
     /* Until a bias has left zero, a blank patch must give exactly 0, at which a ReLU passes no gradient. Winograd's
      * algorithm would leave rounding noise there. */
@@ -155,8 +158,8 @@ void convolution_forward(const Call *call, const Layer *layer) {
     FOR_VECTORS (f, p.out) store(p.bias + f, load_parameter(call, layer->bias, f, 0));
     if (layer->algorithm == WINOGRAD_ROWS) rows_prepare_forward(&p);
     if (layer->algorithm == WINOGRAD) winograd_prepare_forward(&p);
-    for (Index first = 0; first < call->batch; first += p.group) {
-        Index count = least(p.group, call->batch - first);
+    for (Index first = 0; first < call->batch; first += p.images) {
+        Index count = least(p.images, call->batch - first);
         pad_images(&p, first, count);
         if (layer->algorithm == DIRECT) direct_forward(&p, first, count);
         if (layer->algorithm == WINOGRAD_ROWS) rows_forward(&p, first, count);
@@ -164,18 +167,7 @@ void convolution_forward(const Call *call, const Layer *layer) {
     }
 }
 
-static void add_bias_gradient(const Plan *p, Index n) {
-    const Tensor y = p->layer->y;
-    FOR (r, y.height)
-        FOR_VECTORS (f, y.pixel) {
-            const float *dy = gradient_of(&y, n) + r * y.width * y.pixel + f;
-            Vec sum = zero();
-            FOR (c, y.width) sum = add(sum, load(dy + c * y.pixel));
-            add_to(p->bias + f, sum);
-        }
-}
-
-/* Return the gradient of a group's z, given that of y. */
+/* Return the gradient of a chunk's z, given that of y. */
 static const float *unpool(const Plan *p, Index first, Index count) {
     const Layer *layer = p->layer;
     const Tensor y = layer->y;
@@ -236,18 +228,15 @@ static void backward_range(const Call *call, const Plan *p, Index start, Index e
     bool dw_from_dz = needs_dw && !layer->skips_losers;
     clear(p->bias, p->out);
     if (!is_winograd || !dw_from_dz) clear(p->dw, layer->window.height * p->run * p->out);
-    for (Index first = start; first < end; first += p->group) {
-        Index count = least(p->group, end - first);
-        FOR (n, count) {
-            undo_relu(layer, first + n);
-            if (layer->bias) add_bias_gradient(p, first + n);
-        }
+    for (Index first = start; first < end; first += p->images) {
+        Index count = least(p->images, end - first);
+        FOR (n, count) undo_relu_and_sum_bias(layer, first + n, p->bias);
         if (needs_dw) pad_images(p, first, count);
         if (needs_dw && layer->skips_losers) winners_add_weight_gradient(p, first, count);
         if (!needs_dx && !dw_from_dz) continue;
         const float *dz = unpool(p, first, count);
         if (needs_dx) clear(p->dx, count * p->x_image);
-        if (is_winograd) winograd_backward(p, dz, first - start, count, dw_from_dz);
+        if (is_winograd) winograd_backward(p, dz, count, first == start, dw_from_dz);
         if (!is_winograd && dw_from_dz) direct_add_weight_gradient(p, dz, count);
         if (!is_winograd && needs_dx) direct_add_input_gradient(p, dz, count);
         if (needs_dx) crop_gradients(p, first, count);
@@ -256,6 +245,7 @@ static void backward_range(const Call *call, const Plan *p, Index start, Index e
     deliver_gradients(call, p, start);
 }
 
+/* dy -> dz, which is 0 where the ReLU was off or the pooling was lost -> dx, dw and dbias */
 void convolution_backward(const Call *call, const Layer *layer) {
     const Plan p = begin(call, layer);
     if (layer->x.gradient) {
@@ -264,7 +254,7 @@ void convolution_backward(const Call *call, const Layer *layer) {
         if (layer->algorithm == WINOGRAD) winograd_prepare_backward(&p);
     }
     /* The tiles at the edges reach beyond z. */
-    if (layer->algorithm == WINOGRAD) clear(p.z, p.group * p.z_image);
-    Index size = call->mode == PER_EXAMPLE ? 1 : call->batch;
+    if (layer->algorithm == WINOGRAD) clear(p.z, p.images * p.z_image);
+    Index size = count_summed_examples(call);
     for (Index n = 0; n < call->batch; n += size) backward_range(call, &p, n, n + size);
 }

@@ -1,6 +1,10 @@
 /* What the algorithms of a convolution share. z is the convolution itself, before the bias, pooling and ReLU.
  *
- * A batch is processed in groups of images that fit the cache. Each group is first copied into a border of zeros. */
+ * A batch is processed in chunks of images that fit the cache. Each chunk is first copied into a border of zeros.
+ *
+ * As a matrix product, z [pixel][filter] = patches [pixel][tap] w [tap][filter], where a patch is the part of x under
+ * the filter. So dw = patches^T dz. The patches' gradients are dz w^T, and dx adds them up where the patches overlap.
+ */
 #pragma once
 
 #include "matrix.h"
@@ -8,7 +12,9 @@
 #define TILE ((Index)4)       /* The side of a Winograd tile of z, and the height of a band of z. */
 #define STRIP ((Index)16)     /* So many filters are updated at a time. */
 #define PATCHES ((Index)48)   /* The direct algorithm computes the gradients of so many patches at a time. */
-#define MAX_TILES ((Index)48) /* At most so many Winograd tiles are processed at a time. */
+#define FEW_TILES ((Index)18) /* So many Winograd tiles are processed at a time if the filters stay in the cache, */
+#define CACHED_FILTERS ((Index)1024) /* as they do up to this product of channels and filters. */
+#define MAX_TILES ((Index)48)        /* Otherwise, so many. */
 
 typedef struct {
     const Layer *layer;
@@ -16,12 +22,12 @@ typedef struct {
     Index in, out;           /* The same with padding: the strides of a pixel of x and z. */
     Index area, taps;        /* The size of a filter, for one channel and for all. */
     Index height, width;     /* The part of z that y depends on. */
-    Index group, tiles;      /* The images, and the Winograd tiles, that are processed at a time. */
+    Index images, tiles;     /* The images, and the Winograd tiles, that are processed at a time. */
     Index x_rows, x_row, x_image, z_row, z_image;
     Index run; /* The floats of one row of a patch, in whole vectors. */
 
-    float *x, *dx;          /* [group][x_rows][x_row] */
-    float *z;               /* A band of z, or the gradient of a group's z in whole tiles. */
+    float *x, *dx;          /* [images][x_rows][x_row] */
+    float *z;               /* A band of z, or the gradient of a chunk's z in whole tiles. */
     float *w;               /* [channel][area][out] in the forward pass, [filter][area][in] in the backward pass */
     float *dw;              /* [channel][area][out], or [filter][row][run] from the winners */
     float *flat;            /* A strip of dw in PyTorch's order */
@@ -32,11 +38,11 @@ typedef struct {
     float *terms, *winners; /* [filter][window]: one image's dy, and the winner of each pooling window. */
     int32_t *term_offsets, *window_offsets; /* Where the patches of one filter's terms, and of the windows, start. */
     Index *tap_offsets,
-        *pixel_offsets; /* Tap t of pixel p of a group's z reads x[pixel_offsets[p] + tap_offsets[t]]. */
+        *pixel_offsets; /* Tap t of pixel p of a chunk's z reads x[pixel_offsets[p] + tap_offsets[t]]. */
     Index u_plane, v_plane, m_plane, size;
 } Plan;
 
-/* Some consecutive tiles of a group. */
+/* Some consecutive tiles of a chunk. */
 typedef struct {
     Index count;
     struct {
@@ -63,7 +69,7 @@ INLINE void finish_window(const Layer *layer, Index at, Vec bias, Vec a, Vec b, 
 /* Turn the band of z that starts at row `top` into y. */
 void finish_band(const Plan *plan, const float *band, Index n, Index top);
 
-/* These take the group of `count` images that starts with example `first`. */
+/* These take the chunk of `count` images that starts with example `first`. */
 void direct_forward(const Plan *plan, Index first, Index count);
 void direct_add_weight_gradient(const Plan *plan, const float *dz, Index count);
 void direct_add_input_gradient(const Plan *plan, const float *dz, Index count);
@@ -78,7 +84,7 @@ void rows_forward(const Plan *plan, Index first, Index count);
 void winograd_prepare_forward(const Plan *plan);
 void winograd_forward(const Plan *plan, Index first, Index count);
 void winograd_prepare_backward(const Plan *plan);
-void winograd_backward(const Plan *plan, const float *dz, Index first, Index count, bool needs_dw);
+void winograd_backward(const Plan *plan, const float *dz, Index count, bool is_first_chunk, bool needs_dw);
 
 void winograd_transform_filters(const Plan *p, Index rows, Index width);
 void winograd_restore_filters(const Plan *p);

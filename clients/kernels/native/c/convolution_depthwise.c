@@ -31,6 +31,12 @@ INLINE void sum_vectors(Index vectors, bool adds, Index rows, Index columns, Fac
 
 /* to [channel] = the sum over the rectangle of a b, or with `adds`, to += that sum. */
 INLINE void sum_products(bool adds, Index rows, Index columns, Factor a, Factor b, float *to, Index width) {
+    /* The last row of `a` is the one that no earlier sum has read. */
+    if (!adds)
+        for (Index at = 0; at < width; at += LINE) {
+            prefetch(a.start, (rows - 1) * a.down + columns * a.right + at + AHEAD);
+            prefetch(to, at + AHEAD);
+        }
     Index at = 0;
     for (; at + VECTORS_AT_ONCE * LANES <= width; at += VECTORS_AT_ONCE * LANES)
         sum_vectors(VECTORS_AT_ONCE, adds, rows, columns, a, b, to, at);
@@ -38,16 +44,16 @@ INLINE void sum_products(bool adds, Index rows, Index columns, Factor a, Factor 
     if (at < width) sum_vectors(1, adds, rows, columns, a, b, to, at);
 }
 
-/* Some consecutive numbers. An empty range starts at 0, so that it points into its array. */
+/* Some consecutive numbers. An empty interval starts at 0, so that it points into its array. */
 typedef struct {
     Index first, count;
-} Range;
+} Interval;
 
 /* The numbers k from `first` to `end` for which `offset` + k `stride` is at least 0 and below `size`. */
-INLINE Range find_inside(Index first, Index end, Index offset, Index stride, Index size) {
+INLINE Interval find_inside(Index first, Index end, Index offset, Index stride, Index size) {
     while (first < end && offset + first * stride < 0) first++;
     while (first < end && offset + (end - 1) * stride >= size) end--;
-    return (Range){first < end ? first : 0, end - first};
+    return (Interval){first < end ? first : 0, end - first};
 }
 
 static Index count_taps(const Layer *layer) { return layer->window.height * layer->window.width; }
@@ -72,11 +78,11 @@ void depthwise_forward(const Call *call, const Layer *layer) {
     FOR (n, call->batch)
         FOR (r, y.height) {
             Index top = r * k.row_stride - k.top;
-            Range i = find_inside(0, k.height, top, 1, x.height);
+            Interval i = find_inside(0, k.height, top, 1, x.height);
             float *row = values_of(&y, n) + r * y.width * pixel;
             FOR (c, y.width) {
                 Index left = c * k.column_stride - k.left;
-                Range j = find_inside(0, k.width, left, 1, x.width);
+                Interval j = find_inside(0, k.width, left, 1, x.width);
                 Index corner = i.count && j.count ? (top + i.first) * x.width + left + j.first : 0;
                 Factor image = {values_of(&x, n) + corner * pixel, x.width * pixel, pixel};
                 Factor filter = {w + (i.first * k.width + j.first) * pixel, k.width * pixel, pixel};
@@ -87,11 +93,11 @@ void depthwise_forward(const Call *call, const Layer *layer) {
 }
 
 /* The outputs, of `size` in all, whose windows of `taps` hold the input at `padded`, which counts the padding. */
-INLINE Range find_readers(Index padded, Index taps, Index stride, Index size) {
+INLINE Interval find_readers(Index padded, Index taps, Index stride, Index size) {
     uint32_t step = (uint32_t)stride;
     Index first = padded < taps ? 0 : (uint32_t)(padded - taps) / step + 1;
     Index end = least(size, (uint32_t)padded / step + 1);
-    return first < end ? (Range){first, end - first} : (Range){0, 0};
+    return first < end ? (Interval){first, end - first} : (Interval){0, 0};
 }
 
 /* One row of dx. The next output reads a pixel with a tap that is one stride earlier. */
@@ -99,9 +105,12 @@ static void write_input_gradient(const Layer *layer, const float *w, Index n, In
     const Tensor x = layer->x, y = layer->y;
     const Window k = layer->window;
     Index pixel = x.pixel;
-    Range i = find_readers(r + k.top, k.height, k.row_stride, y.height);
+    Interval i = find_readers(r + k.top, k.height, k.row_stride, y.height);
     FOR (c, x.width) {
-        Range j = find_readers(c + k.left, k.width, k.column_stride, y.width);
+        Interval j = find_readers(c + k.left, k.width, k.column_stride, y.width);
+        /* dw reads a later row of x soon. */
+        for (Index at = 0; at < pixel; at += LINE)
+            prefetch(values_of(&x, n), ((r + k.height - k.top) * x.width + c) * pixel + at);
         Index tap = (r + k.top - i.first * k.row_stride) * k.width + c + k.left - j.first * k.column_stride;
         Factor dy = {gradient_of(&y, n) + (i.first * y.width + j.first) * pixel, y.width * pixel, pixel};
         Factor filter = {w + (i.count && j.count ? tap : 0) * pixel, -k.row_stride * k.width * pixel,
@@ -115,11 +124,11 @@ static void add_weight_gradient(const Layer *layer, float *dw, Index n, Index r)
     const Tensor x = layer->x, y = layer->y;
     const Window k = layer->window;
     Index pixel = x.pixel, top = r * k.row_stride - k.top;
-    Range rows = find_inside(0, k.height, top, 1, x.height);
+    Interval rows = find_inside(0, k.height, top, 1, x.height);
     for (Index first = 0; first < y.width; first += COLUMNS_AT_ONCE)
         FOR (j, k.width) {
             Index end = least(first + COLUMNS_AT_ONCE, y.width);
-            Range c = find_inside(first, end, j - k.left, k.column_stride, x.width);
+            Interval c = find_inside(first, end, j - k.left, k.column_stride, x.width);
             Factor dy = {gradient_of(&y, n) + (r * y.width + c.first) * pixel, 0, pixel};
             for (Index i = rows.first; c.count && i < rows.first + rows.count; i++) {
                 Index corner = (top + i) * x.width + c.first * k.column_stride + j - k.left;

@@ -1,9 +1,9 @@
 /* A convolution of any size and stride as matrix products that read their patches in place. */
 #include "convolution.h"
 
-/* z [pixel][out] = patches [pixel][tap] w [tap][out], for each band of a large image, or a group of small ones. */
+/* z [pixel][out] = patches [pixel][tap] w [tap][out], for each band of a large image, or a chunk of small ones. */
 void direct_forward(const Plan *p, Index first, Index count) {
-    Index all = count * p->height, step = p->group > 1 ? all : TILE;
+    Index all = count * p->height, step = p->images > 1 ? all : TILE;
     for (Index top = 0; top < all; top += step) {
         Index rows = least(step, all - top);
         multiply(&(Product){.rows = rows * p->width,

@@ -2,6 +2,9 @@
  * ReLU is active, so at most a quarter of the patches are visited. */
 #include "convolution.h"
 
+/* Sorting out a term costs about as much as adding so many vectors. */
+enum { SORTING_COST = 3 };
+
 /* Keep the terms of one filter that are not 0, and find their patches. No branch here could be mispredicted. */
 static Index list_terms(const Plan *p, float *restrict terms, const float *restrict winners) {
     int32_t right = (int32_t)p->pixel_offsets[1], down = (int32_t)p->pixel_offsets[p->width];
@@ -10,8 +13,7 @@ static Index list_terms(const Plan *p, float *restrict terms, const float *restr
     Index windows = count_pixels(&p->layer->y), count = 0, active = 0;
     FOR (i, windows) offsets[i] = starts[i] + ((int32_t)winners[i] & 1) * right + ((int32_t)winners[i] >> 1) * down;
     FOR (i, windows) active += terms[i] != 0;
-    /* Sorting out a term costs about as much as adding three vectors. */
-    if ((windows - active) * p->layer->window.height * p->run < 3 * LANES * windows) return windows;
+    if ((windows - active) * p->layer->window.height * p->run < SORTING_COST * LANES * windows) return windows;
     FOR (i, windows) {
         uint32_t g;
         memcpy(&g, terms + i, sizeof g);

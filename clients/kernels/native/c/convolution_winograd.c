@@ -1,5 +1,8 @@
 /* 3x3 and 5x5 convolutions with Winograd's algorithm: a 4x4 tile of z takes 36 or 64 products instead of 144 or 400.
- * For each point of a tile, m [tile][out] = v [tile][channel] u [channel][out]. */
+ * For each point of a tile, m [tile][out] = v [tile][channel] u [channel][out],
+ * where v and u are the transforms of x and w, and z is a transform of m. All transforms are linear, so the backward
+ * pass applies their transposes, with du = v^T dm and dv = dm u^T between them. dm and dv take the places of m and v.
+ */
 #include "convolution.h"
 
 static bool next_tiles(const Plan *p, Index images, Index *done, Tiles *tiles) {
@@ -42,7 +45,7 @@ void winograd_forward(const Plan *p, Index first, Index count) {
 
 void winograd_prepare_backward(const Plan *p) { winograd_transform_filters(p, p->filters, p->in); }
 
-void winograd_backward(const Plan *p, const float *dz, Index first, Index count, bool needs_dw) {
+void winograd_backward(const Plan *p, const float *dz, Index count, bool is_first_chunk, bool needs_dw) {
     Tiles tiles;
     for (Index done = 0; next_tiles(p, count, &done, &tiles);) {
         winograd_transform_outputs(p, &tiles, dz);
@@ -62,7 +65,7 @@ void winograd_backward(const Plan *p, const float *dz, Index first, Index count,
                                 .c = p->du,
                                 .c_row = p->out,
                                 .c_plane = p->u_plane,
-                                .adds = first > 0 || done > tiles.count});
+                                .adds = !is_first_chunk || done > tiles.count});
         }
         if (!p->layer->x.gradient) continue;
         multiply(&(Product){.rows = tiles.count,

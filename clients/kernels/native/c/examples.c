@@ -1,6 +1,9 @@
 /* Read a batch from a dataset, with the same arithmetic and augmentation as the loaders in Python. */
 #include "network.h"
 
+enum { LINE_BYTES = 64, PAGE_BYTES = 4096 };
+enum { DOWN, RIGHT, MIRRORS, MOVE_SIZE };
+
 static void standardize(const Examples *examples, Index row, Index size, float *restrict to) {
     float divisor = (float)examples->divisor;
     if (examples->has_bytes) {
@@ -35,24 +38,25 @@ static void mirror(float *restrict plane, Index height, Index width, float *rest
 static void augment(const Call *call, Index number, float *image) {
     const Examples *e = &call->examples;
     FOR (k, e->augmentations) {
-        const int64_t *move = e->moves + 3 * (number * e->augmentations + k);
+        const int64_t *move = e->moves + MOVE_SIZE * (number * e->augmentations + k);
         Index pixels = e->height * e->width, channels = call->input.channels / pixels;
         FOR (c, channels) {
-            if (move[0] || move[1])
-                shift(image + c * pixels, e->height, e->width, move[0], move[1], e->fills[k * channels + c]);
-            if (move[2]) mirror(image + c * pixels, e->height, e->width, call->scratch);
+            if (move[DOWN] || move[RIGHT])
+                shift(image + c * pixels, e->height, e->width, move[DOWN], move[RIGHT], e->fills[k * channels + c]);
+            if (move[MIRRORS]) mirror(image + c * pixels, e->height, e->width, call->scratch);
         }
     }
 }
 
+/* The dataset [example][channel][row][column] -> the input [batch][feature], in the same order */
 void load_examples(const Call *call) {
     const Examples *examples = &call->examples;
-    Index size = call->input.channels, bytes = examples->has_bytes ? size : 4 * size;
+    Index size = call->input.channels, bytes = examples->has_bytes ? size : size * (Index)sizeof(float);
     FOR (n, call->batch) {
         Index number = call->first + n;
         if (examples->rows && n + 1 < call->batch) {
             const char *next = (const char *)examples->x + examples->rows[number + 1] * bytes;
-            for (Index i = 0; i < least(bytes, 4096); i += 64) __builtin_prefetch(next + i);
+            for (Index i = 0; i < least(bytes, PAGE_BYTES); i += LINE_BYTES) __builtin_prefetch(next + i);
         }
         standardize(examples, examples->rows ? examples->rows[number] : number, size, values_of(&call->input, n));
         augment(call, number, values_of(&call->input, n));

@@ -3,6 +3,16 @@
 
 #include "network.h"
 
+enum { LINE = 16 }; /* The floats in a cache line. */
+
+/* Memory that a later product needs. Each tile fetches `lines` cache lines of it, which hides the wait. */
+typedef struct {
+    const float *next, *end;
+    Index lines;
+} Stream;
+
+enum { NUM_STREAMS = 3 };
+
 /* c[i][j] = the sum over k, in order, of a[i][k] b[k][j]. `columns` is a multiple of NARROW, and `depth` is positive.
  */
 typedef struct {
@@ -17,6 +27,7 @@ typedef struct {
     bool adds;                               /* The sums start from c. */
     const Sgd *sgd;                          /* If given, c holds weights, and the sums are their gradient. */
     Index planes, a_plane, b_plane, c_plane; /* If given, so many products at these distances. */
+    Stream *streams;                         /* NUM_STREAMS, or null */
 } Product;
 
 void multiply(const Product *product);
@@ -28,4 +39,4 @@ void multiply_tiles(const Product *p, Index first, Index end);
 void transpose(Index rows, Index columns, const float *from, Index from_row, float *to, Index to_row, bool pads);
 
 /* A stride of an odd number of cache lines, so that the rows fall into different sets of the cache. */
-INLINE Index spread(Index floats) { return round_up(floats, 16) | 16; }
+INLINE Index spread(Index floats) { return round_up(floats, LINE) | LINE; }

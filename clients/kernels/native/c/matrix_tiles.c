@@ -62,6 +62,14 @@ INLINE void multiply_tile(Form form, Index rows, Index vectors, const Product *p
     }
 }
 
+INLINE void advance_streams(Stream *streams) {
+    UNROLL (s, NUM_STREAMS) {
+        Index count = least(streams[s].lines * LINE, streams[s].end - streams[s].next);
+        for (Index i = 0; i < count; i += LINE) __builtin_prefetch(streams[s].next + i, 0, 2);
+        streams[s].next += count;
+    }
+}
+
 INLINE void multiply_block(Form form, Index rows, Index vectors, const Product *product, Block block) {
     /* No store can change a copy, so its fields need not be read again. */
     const Product p = *product;
@@ -71,8 +79,10 @@ INLINE void multiply_block(Form form, Index rows, Index vectors, const Product *
             UNROLL (i, rows)
                 a[i] = p.a + plane * p.a_plane + (form == GATHERED ? p.a_rows[row + i] : (row + i) * p.a_row);
             Index at = plane * p.c_plane + row * p.c_row;
-            for (Index j = block.first_column; j < block.end_column; j += vectors * LANES)
+            for (Index j = block.first_column; j < block.end_column; j += vectors * LANES) {
+                if (form == STRIDED && p.streams) advance_streams(p.streams);
                 multiply_tile(form, rows, vectors, &p, a, p.b + plane * p.b_plane + j, at + j);
+            }
         }
     }
 }

@@ -1,4 +1,24 @@
-/* The library's entry points, from single passes to all steps of a client. */
+/* The library's entry points, from single passes to all steps of a client. Start reading here.
+ *
+ * Python turns a module into a list of layers (lowering.py), gives each the addresses of its tensors (memory.py), and
+ * fills a `Call` (network.h). One step of `fedsim_train` is then:
+ *
+ *   1. examples.c   Read the batch from the dataset, standardize it and augment it.
+ *   2. PASSES       Run each layer's forward pass, x -> y. The first turns PyTorch's [channel][pixel] into
+ *                   [pixel][channel] if it is an image, so that a vector of LANES floats holds neighboring channels.
+ *   3. softmax.c    Compute the cross-entropy of the last y, and its gradient dy.
+ *   4. PASSES       Run the backward passes in reverse order, dy -> dx and dw. If several layers read a tensor, their
+ *                   dx are added up in its `total`.
+ *   5. gradients.c  Each backward pass hands its dw to `deliver`, after it has used w for dx. The call's `mode` decides
+ *                   what follows. With DESCEND, the SGD step of sgd.h moves those weights while they are in the cache.
+ *                   With clipping, the gradient is stored, and clipped_step.c moves all weights at the end.
+ *
+ * In all files, x is a layer's input, y its output and w its weight, and dx, dy and dw are the loss's gradients with
+ * respect to them. n counts examples, r and c rows and columns, and f channels or filters. Nearly all arithmetic is in
+ * the matrix product of matrix.h, written with the operations of vector.h.
+ *
+ * To add a layer, give it a `Kind` in network.h and structs.py, a row in PASSES and a case in lowering.py. Tell
+ * memory.py which values its backward pass reads, and draw it in tests/native/networks.py. */
 #include "network.h"
 
 static const struct {

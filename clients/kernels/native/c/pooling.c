@@ -1,4 +1,9 @@
-/* Max and average pooling over windows of any size, stride and padding. */
+/* Max and average pooling over windows of any size, stride and padding.
+ *
+ *     x [batch][height][width][channel] -> y [batch][rows][columns][channel]
+ *
+ * A maximum depends only on its winner, which gets all of dy. `saved` has the winner's number within its window, in the
+ * shape of y. An average gives each pixel dy / divisor. Where windows overlap, these shares add up. */
 #include "network.h"
 
 /* The part of a window that lies in the image: its first pixel's offset, its size, and what an average divides by. */
