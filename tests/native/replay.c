@@ -18,11 +18,12 @@ static size_t read_number(void) {
     return number;
 }
 
-int main(void) {
+/* With an argument, use wide vectors if the build and the processor have them. */
+int main(int argc, __attribute__((unused)) char **argv) {
     Function *const functions[] = {fedsim_forward, fedsim_backward, fedsim_differentiate, fedsim_descend, fedsim_train};
     static char *blocks[MAX_BLOCKS];
     static size_t sizes[MAX_BLOCKS];
-    if (fedsim_choose_vectors(1) || fputs(fedsim_name_vectors(), stderr) < 0) return 1;
+    if (fedsim_choose_vectors(argc > 1) || fputs(fedsim_name_vectors(), stderr) < 0) return 1;
     for (size_t calls = read_number(); calls; calls--) {
         Function *function = functions[read_number()];
         size_t count = read_number();

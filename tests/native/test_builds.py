@@ -29,6 +29,8 @@ SANITIZERS = [
     "-DFEDSIM_SMALL_CODE",
     "-Og",
 ]
+EMULATES_WIDE = "-DFEDSIM_EMULATES_WIDE"
+"""Run the sources for AVX-512 with 16 lanes of plain C."""
 ARM = ["--target=aarch64-linux-gnu", "-Wno-unused-command-line-argument"]
 DIGESTS = {("1", 0): "078ac8ece70f1c1d", ("1", BRANCHED): "4439f429b62ad791"}
 
@@ -73,7 +75,7 @@ def list_pointers(struct):
 
 
 def record_calls(seeds):
-    """Return the input of `replay.c`, and for each call the blocks that it must give."""
+    """Return the input of `replay.c`, and for each call the blocks that it must give, and which is scratch."""
     parts, expected, run = [], [], Network._run
 
     def write(*numbers):
@@ -97,7 +99,7 @@ def record_calls(seeds):
         pointers = [(*locate(place), *locate(target)) for place, target in pointers if locate(target)]
         write(len(pointers), *np.ravel(pointers))
         run(network, function)
-        expected.append([block.copy() for block in blocks])
+        expected.append(([block.copy() for block in blocks], locate(memory.scratch.ctypes.data)[0]))
 
     with patch.object(Network, "_run", record):
         for seed in seeds:
@@ -105,17 +107,48 @@ def record_calls(seeds):
     return np.uint64(len(expected)).tobytes() + b"".join(parts), expected
 
 
+def assert_replays(command, seeds, *, skips_scratch=False):
+    """Return the name of the program's vectors. Wide ones lay out scratch memory differently."""
+    for first in range(0, len(seeds), 5):
+        calls, expected = record_calls(seeds[first : first + 5])
+        done = subprocess.run(command, input=calls, capture_output=True)
+        assert done.returncode == 0, done.stderr.decode()
+        at = 0
+        for blocks, scratch in expected:
+            assert structs.Call.from_buffer_copy(done.stdout, at).loss == structs.Call.from_buffer(blocks[0]).loss
+            for number, block in enumerate(blocks):
+                if block.dtype == np.float32 and not (skips_scratch and number == scratch):
+                    found = np.frombuffer(done.stdout, np.float32, block.size, at).reshape(block.shape)
+                    # The padding may hold NaN, whose sign depends on the processor.
+                    assert ((found.view(np.int32) == block.view(np.int32)) | (np.isnan(found) & np.isnan(block))).all()
+                at += block.nbytes
+    return done.stderr.decode()
+
+
+def has_avx512():
+    return "avx512f" in Path("/proc/cpuinfo").read_text().split()
+
+
+@pytest.fixture
+def narrow_vectors():
+    was_wide = library.describe_vectors() == "AVX-512"
+    library.load_library().fedsim_choose_vectors(0)
+    yield
+    library.load_library().fedsim_choose_vectors(was_wide)
+
+
 def full(*values, id):
     return pytest.param(*values, id=id, marks=pytest.mark.full)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("narrow_vectors")
 @pytest.mark.parametrize(
     ("compiler", "flags", "emulator", "seeds"),
     [
-        pytest.param("cc", [*VECTORS, *SANITIZERS], [], 15, id="sanitizers"),
+        pytest.param("cc", [*VECTORS, *SANITIZERS, EMULATES_WIDE], [], 15, id="sanitizers"),
         pytest.param("cc", [*build.PORTABLE_FLAGS, "-O1"], [], 10, id="portable"),
-        full("gcc", [*build.PORTABLE_FLAGS, *SANITIZERS], [], 120, id="portable-sanitizers"),
+        full("gcc", [*build.PORTABLE_FLAGS, *SANITIZERS, EMULATES_WIDE], [], 120, id="portable-sanitizers"),
         full("gcc", VECTORS, [], 20, id="gcc"),
         full("clang", VECTORS, [], 60, id="clang"),
         full("clang", build.PORTABLE_FLAGS, [], 60, id="clang-portable"),
@@ -125,17 +158,13 @@ def full(*values, id):
 )
 def test_another_build_gives_the_same_bits(compiler, flags, emulator, seeds, tmp_path):
     program = tmp_path / "replay"
-    build.compile_sources([compiler, *build.FLAGS, *WARNINGS, *flags], program, [Path(__file__).with_name("replay.c")])
-    for first in range(0, seeds, 5):
-        calls, expected = record_calls(list_seeds(first + 5, first))
-        done = subprocess.run([*emulator, program], input=calls, capture_output=True)
-        assert done.returncode == 0, done.stderr.decode()
-        at = 0
-        for blocks in expected:
-            assert structs.Call.from_buffer_copy(done.stdout, at).loss == structs.Call.from_buffer(blocks[0]).loss
-            for block in blocks:
-                if block.dtype == np.float32:
-                    found = np.frombuffer(done.stdout, np.float32, block.size, at).reshape(block.shape)
-                    # The padding may hold NaN, whose sign depends on the processor.
-                    assert ((found.view(np.int32) == block.view(np.int32)) | (np.isnan(found) & np.isnan(block))).all()
-                at += block.nbytes
+    wide = () if EMULATES_WIDE in flags else build.WIDE_FLAGS if flags == build.AVX2_FLAGS else None
+    command = [compiler, *build.FLAGS, *WARNINGS, *flags]
+    build.compile_sources(command, program, [Path(__file__).with_name("replay.c")], wide)
+    assert_replays([*emulator, program], list_seeds(seeds))
+    if wide is not None:
+        vectors = "AVX-512" if EMULATES_WIDE in flags or has_avx512() else "AVX2"
+        assert assert_replays([program, "wide"], list_seeds(seeds), skips_scratch=True) == vectors
+        # Few of the usual layers fill wide vectors.
+        with patch("tests.native.networks.WIDTHS", (6, 16, 16, 24, 32, 48, 64)):
+            assert_replays([program, "wide"], list_seeds(seeds // 3), skips_scratch=True)

@@ -1,4 +1,5 @@
 /* A dense layer: y [batch][out] = x [batch][in] w^T + bias, with w [out][in] as in PyTorch. */
+#include "dense.h"
 #include "matrix.h"
 #include "sgd.h"
 
@@ -10,49 +11,6 @@ enum {
 
 Index dense_scratch_size(const Layer *layer) { return layer->y.pixel * LANES; }
 
-INLINE void add_products(Index examples, Index lanes, const float *const *w, const float *x, Index x_row, Index i,
-                         Vec sum[3][4]) {
-    Vec input[3];
-    UNROLL (n, examples) input[n] = in_register(load_some(x + n * x_row + i, lanes));
-    UNROLL (unit, 4) {
-        Vec weight = in_register(load_some(w[unit] + i, lanes));
-        UNROLL (n, examples) sum[n][unit] = mad(weight, input[n], sum[n][unit]);
-    }
-}
-
-/* Add the dot products of four rows of weights with some examples to y. Meanwhile, fetch the row `ahead`. */
-INLINE void add_dots(Index examples, const Layer *layer, const float *const *w, const float *x, float *y, Index length,
-                     Index ahead) {
-    Vec sum[3][4];
-    UNROLL (n, examples)
-        UNROLL (unit, 4) sum[n][unit] = zero();
-    Index whole = length / LANES * LANES, x_row = layer->x.example, y_row = layer->y.example;
-    if (whole < length) add_products(examples, (length - whole) & (LANES - 1), w, x, x_row, whole, sum);
-    FOR_VECTORS (i, whole) {
-        add_products(examples, LANES, w, x, x_row, i, sum);
-        prefetch(w[0], ahead + i);
-    }
-    UNROLL (n, examples) add_four_sums(y + n * y_row, sum[n]);
-}
-
-__attribute__((noinline)) static void add_span(const Layer *layer, const float *weights, Index first, Index end,
-                                               Index from, Index length) {
-    Index in = layer->x.channels, out = layer->y.channels;
-    for (Index unit = 0; unit < out; unit += 4) {
-        const float *w[4];
-        UNROLL (k, 4) w[k] = weights + least(unit + k, out - 1) * in + from;
-        for (Index n = first, turn = 0; n < end; turn++) {
-            const float *x = values_of(&layer->x, n) + from;
-            float *y = values_of(&layer->y, n) + unit;
-            Index ahead = (4 + least(turn, 3)) * in, examples = end - n == 4 ? 2 : least(3, end - n);
-            if (examples == 3) add_dots(3, layer, w, x, y, length, ahead);
-            if (examples == 2) add_dots(2, layer, w, x, y, length, ahead);
-            if (examples == 1) add_dots(1, layer, w, x, y, length, ahead);
-            n += examples;
-        }
-    }
-}
-
 void dense_forward(const Call *call, const Layer *layer) {
     const Tensor y = layer->y;
     Index in = layer->x.channels, span = round_up(divide_up(in, divide_up(in, SPAN)), 2 * LANES);
@@ -61,7 +19,7 @@ void dense_forward(const Call *call, const Layer *layer) {
     const float *weights = call->weights + layer->weight->offset;
     for (Index from = 0; from < in; from += span)
         for (Index n = 0; n < call->batch; n += EXAMPLES)
-            add_span(layer, weights, n, least(n + EXAMPLES, call->batch), from, least(span, in - from));
+            dense_add_dots(layer, weights, n, least(n + EXAMPLES, call->batch), from, least(span, in - from));
     if (!layer->has_relu) return;
     FOR (n, call->batch)
         FOR_VECTORS (i, y.channels) store(values_of(&y, n) + i, relu(load(values_of(&y, n) + i)));

@@ -13,6 +13,7 @@
  * Running statistics do not depend on x, so with them b = c = 0. x, y and their gradients are [batch][pixel][channel],
  * and dx may take the place of dy. */
 #include "network.h"
+#include "wide.h"
 
 /* So many pixels are summed in float32, from the cache. The sums of such blocks are added in float64. */
 enum { BLOCK = 32 };
@@ -29,7 +30,7 @@ typedef struct {
 /* Where the vectors of one entry per channel start in scratch memory. A double takes two floats. */
 enum { SUMS = 0, PRODUCTS = 2, B = 4, C, DWEIGHT, DBIAS, NUM_VECTORS };
 
-Index norm_scratch_size(const Layer *layer) { return NUM_VECTORS * layer->x.pixel; }
+Index TWIN(norm_scratch_size)(const Layer *layer) { return NUM_VECTORS * layer->x.pixel; }
 
 static Range open_range(const Call *call, const Layer *layer, Index first) {
     const Tensor *x = &layer->x;
@@ -143,7 +144,8 @@ INLINE void write_output(Activation activation, const Call *call, const Layer *l
         }
 }
 
-void norm_forward(const Call *call, const Layer *layer) {
+void TWIN(norm_forward)(const Call *call, const Layer *layer) {
+    WIDEN_IF(fills_wide(layer->x.pixel), norm_forward, call, layer);
     FOR (first, layer->groups ? call->batch : 1) {
         const Range r = open_range(call, layer, first);
         find_moments(call, layer, &r);
@@ -215,7 +217,8 @@ INLINE void write_input_gradient(Activation activation, const Call *call, const 
         }
 }
 
-void norm_backward(const Call *call, const Layer *layer) {
+void TWIN(norm_backward)(const Call *call, const Layer *layer) {
+    WIDEN_IF(fills_wide(layer->x.pixel), norm_backward, call, layer);
     Index pixel = layer->x.pixel;
     bool is_per_example = call->mode == PER_EXAMPLE;
     float *dweight = call->scratch + DWEIGHT * pixel, *dbias = call->scratch + DBIAS * pixel;
