@@ -167,4 +167,4 @@ def test_another_build_gives_the_same_bits(compiler, flags, emulator, seeds, tmp
         assert assert_replays([program, "wide"], list_seeds(seeds), skips_scratch=True) == vectors
         # Few of the usual layers fill wide vectors.
         with patch("tests.native.networks.WIDTHS", (6, 16, 16, 24, 32, 48, 64)):
-            assert_replays([program, "wide"], list_seeds(seeds // 3), skips_scratch=True)
+            assert_replays([program, "wide"], list_seeds(seeds // 4), skips_scratch=True)

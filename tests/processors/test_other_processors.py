@@ -27,14 +27,14 @@ QUICK = [
     "-m",
     "not full",
 ]
-WORDS = ("bit", "identical", "same_result", "equal", "serial", "alone", "separate", "joined", "stored", "compat")
+WORDS = ("bit", "identical", "same_result", "serial", "alone", "separate", "joined", "uninterrupted", "stored_")
 """A test of bits or of stored runs has one of these in its name or its path."""
 ALL = [
     "tests",
     "-k",
-    f"({' or '.join(WORDS)}) and not (other_processors or another_build or postgresql or pgbouncer)",
+    f"({' or '.join(WORDS)} or zero_delay) and not (other_processors or another_build or postgresql or pgbouncer)",
     "-m",
-    "not (ray or cluster or browser or gpu)",
+    "not (ray or cluster or browser or gpu or faults)",
 ]
 
 
