@@ -3,7 +3,19 @@
 #   docker build -t fedsim:cuda --build-arg VARIANT=cuda .
 # Everything is pinned: Ray requires the same Python patch version on every machine, and bitwise identical results
 # require the same packages.
-FROM python:3.11.7-slim-bookworm
+FROM python:3.11.7-slim-bookworm AS base
+
+# The dependencies get a layer of their own, which a change of fedsim's code or version leaves in the cache.
+FROM base AS dependencies
+# The optional dependencies to install, as named in pyproject.toml.
+ARG EXTRAS=postgres,tensorboard
+COPY pyproject.toml ./
+RUN python -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
+extras = [project['optional-dependencies'][name.strip()] for name in '$EXTRAS'.split(',') if name]; \
+print(*(line for line in sum(extras, project['dependencies']) if not line.startswith(project['name'])), sep='\n')" \
+    > /requirements.txt
+
+FROM base
 
 # cpu: PyTorch without CUDA (200 MB). cuda: PyPI's build, which includes the CUDA libraries and needs only the driver.
 ARG VARIANT=cpu
@@ -30,8 +42,9 @@ RUN case "$VARIANT" in \
       cuda) pip install -c deploy/constraints.txt torch ;; \
       *) echo "VARIANT must be cpu or cuda, got $VARIANT" >&2; exit 1 ;; \
     esac
+COPY --from=dependencies /requirements.txt ./
+RUN pip install -c deploy/constraints.txt -r requirements.txt
 
-# The optional dependencies to install, as named in pyproject.toml.
 ARG EXTRAS=postgres,tensorboard
 COPY pyproject.toml setup.py README.md LICENSE ./
 COPY fedsim fedsim
@@ -48,6 +61,8 @@ RUN apt-get update -qq && apt-get install -qq -y --no-install-recommends gcc lib
 RUN useradd --create-home --uid 10001 fedsim && install -d -o fedsim -g fedsim /home/fedsim/runs /home/fedsim/.cache
 COPY --chown=fedsim scenarios /home/fedsim/scenarios
 USER fedsim
+# Without this file, `ray start` queries the metadata addresses of cloud providers.
+RUN echo '{}' > /home/fedsim/ray_bootstrap_config.yaml
 WORKDIR /home/fedsim
 ENTRYPOINT []
 CMD ["fedsim", "--help"]

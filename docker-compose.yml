@@ -1,9 +1,5 @@
 # A Ray cluster, the dashboard and a PostgreSQL database. All ports are bound to this machine only.
-#   cp .env.example .env            then fill in the secrets
-#   docker compose up -d --scale ray-worker=3
-#   docker compose exec ray-head sh -c 'fedsim run scenarios/quickstart.yaml --set metrics.store=$FEDSIM_STORE \
-#     --set engine.kind=ray --set engine.address=ray-head:6379 --set engine.hosts=auto'
-# See docs/how-to/clusters.md.
+# Start it with deploy/up, which writes the secrets to .env. See docs/how-to/clusters.md.
 
 # No service needs root privileges. Each writes only to its volumes and to a tmpfs.
 x-hardened: &hardened
@@ -22,8 +18,8 @@ x-fedsim: &fedsim
 x-ray: &ray
   <<: *fedsim
   shm_size: ${SHM_SIZE:-4gb}
-  ulimits:
-    nofile: 65536
+  # Ray needs many open files. With `ulimits`, no container would start where the engine's hard limit is lower.
+  entrypoint: [sh, -c, 'ulimit -Sn 65536 2> /dev/null || ulimit -Sn "$$(ulimit -Hn)"; exec "$$@"', sh]
   tmpfs: ["/tmp:mode=1777,size=4g"]
   mem_limit: ${RAY_MEMORY:-16gb}
   # 0 means no limit. Docker rejects a limit above the number of cores, so no default is above 1.
@@ -59,17 +55,19 @@ services:
       - start
       - --head
       - --port=6379
+      - --node-manager-port=6380
       - --num-cpus=0
       - --include-dashboard=false
       - --object-store-memory=${OBJECT_STORE_BYTES:-3000000000}
       - --disable-usage-stats
       - --block
+    # A run uses only the workers that have joined when it starts. Ray writes this file once its node has joined.
     healthcheck: &ray-healthcheck
-      test: ["CMD", "python", "-c", "from fedsim.backends.ray.cluster import check_cluster_reachable as check; check('ray-head:6379')"]
-      interval: 15s
-      timeout: 12s
-      retries: 4
-      start_period: 30s
+      test: ["CMD", "bash", "-c", "test -e /tmp/ray/ray_current_cluster && : < /dev/tcp/$$HOSTNAME/6380"]
+      interval: 5s
+      timeout: 5s
+      retries: 12
+      start_period: 120s
 
   ray-worker: &worker
     <<: *ray
@@ -77,6 +75,7 @@ services:
       - ray
       - start
       - --address=ray-head:6379
+      - --node-manager-port=6380
       - --object-store-memory=${OBJECT_STORE_BYTES:-3000000000}
       - --disable-usage-stats
       - --block
@@ -119,7 +118,7 @@ services:
       interval: 15s
       timeout: 10s
       retries: 4
-      start_period: 20s
+      start_period: 120s
     depends_on:
       postgres:
         condition: service_healthy
@@ -143,10 +142,12 @@ services:
       - database:/var/lib/postgresql/data
       - ./deploy/postgres-role.sh:/docker-entrypoint-initdb.d/role.sh:ro
     healthcheck:
-      test: ["CMD", "pg_isready", "--username=fedsim", "--dbname=fedsim"]
-      interval: 10s
+      # While the volume is initialized, a temporary server answers on the socket, but not over TCP.
+      test: ["CMD", "pg_isready", "--host=127.0.0.1", "--username=fedsim", "--dbname=fedsim"]
+      interval: 5s
       timeout: 5s
-      retries: 6
+      retries: 12
+      start_period: 120s
 
   # `docker compose --profile prometheus up` adds Prometheus.
   prometheus:

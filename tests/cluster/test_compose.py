@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -132,12 +131,6 @@ def test_ray_containers_can_write_datasets_and_model_weights(services: dict[str,
         assert "cache:/home/fedsim/.cache:rw" in services[name]["volumes"]
 
 
-def test_the_health_check_of_ray_imports_a_function_that_exists_without_loading_pytorch() -> None:
-    ((module, name),) = re.findall(r"from (fedsim\S+) import (\w+)", (ROOT / "docker-compose.yml").read_text())
-    code = f"import sys; from {module} import {name}; assert callable({name}) and 'torch' not in sys.modules"
-    subprocess.run([sys.executable, "-c", code], check=True)
-
-
 def test_database_role_is_not_a_superuser() -> None:
     text = (ROOT / "deploy" / "postgres-role.sh").read_text()
     (created,) = re.findall(r"CREATE ROLE fedsim .*", text)
@@ -149,5 +142,5 @@ def test_the_image_is_pinned_and_does_not_run_as_root() -> None:
     assert re.search(r"^FROM python:3\.\d+\.\d+-", text, re.MULTILINE)
     assert re.search(r"^USER (?!root)\w+", text, re.MULTILINE)
     assert text.count("-c deploy/constraints.txt") == text.count("pip install")
-    for pattern in re.findall(r"^COPY (?:--\S+ )?(.+) \S+$", text, re.MULTILINE):
+    for pattern in re.findall(r"^COPY (?!--from)(?:--\S+ )?(.+) \S+$", text, re.MULTILINE):
         assert all((ROOT / name).exists() for name in pattern.split())
