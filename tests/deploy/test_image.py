@@ -7,23 +7,15 @@ import os
 import re
 import shlex
 import shutil
-import ssl
-import subprocess
 import sys
-from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 from docker.utils.build import exclude_paths
 
-ROOT = Path(__file__).parents[2]
+from tests.deploy.images import ROOT, Images, run
+
 QUICKSTART = ["run", "scenarios/quickstart.yaml", "--out", "runs/quickstart"]
-
-
-def run(*command: str | Path, cwd: Path | None = None, env: dict[str, str] | None = None) -> str:
-    done = subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True)
-    assert done.returncode == 0, f"{command}\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}"
-    return done.stdout
 
 
 def assert_quickstart_learned(runs: Path) -> None:
@@ -50,7 +42,7 @@ def replay(image: Path) -> Path:
     for instruction, arguments in re.findall(r"^(WORKDIR|COPY|RUN) (.+)$", steps, re.MULTILINE):
         if instruction == "WORKDIR":
             workdir = image / arguments.lstrip("/")
-        elif instruction == "COPY":
+        elif instruction == "COPY" and not arguments.startswith("--from="):
             *sources, target = (word for word in arguments.split() if not word.startswith("--"))
             place = image / target.lstrip("/") if target.startswith("/") else workdir / target
             for source in sources:
@@ -78,56 +70,20 @@ def test_the_files_that_the_dockerfile_copies_install_and_run_the_quickstart(tmp
     assert installed == {path.name for path in (ROOT / "scenarios" / "cards").glob("*.yaml")}
 
 
-def make_base(folder: Path) -> None:
-    """Make a stand-in for python:3.11-slim-bookworm: Debian 12 with `python` and `pip` in /usr/local."""
-    if not (folder / "usr" / "bin" / "python3").exists():
-        run("debootstrap", "--variant=minbase", "--include=python3,python3-venv,ca-certificates", "bookworm", folder)
-    if not (folder / "usr" / "local" / "bin" / "pip").exists():
-        run("chroot", folder, "/usr/bin/python3", "-m", "venv", "/usr/local")
-    # pip in the image trusts the certificates that this machine trusts.
-    shutil.copy(
-        ssl.get_default_verify_paths().cafile or "/etc/ssl/certs/ca-certificates.crt", folder / "etc" / "ca.crt"
-    )
-    (folder / "etc" / "pip.conf").write_text("[global]\ncert = /etc/ca.crt\ntimeout = 180\n")
-
-
-def local_torch_index(folder: Path) -> list[str]:
-    """Return build options that serve the CPU wheel of PyTorch from `folder`, or none if pip cannot find that wheel."""
-    wanted = f"torch=={version('torch').partition('+')[0]}+cpu"
-    download = [sys.executable, "-m", "pip", "download", "--no-deps", "--dest", folder / "torch", wanted]
-    if subprocess.run(download, capture_output=True).returncode:
-        return []
-    (wheel,) = (folder / "torch").glob("*.whl")
-    (folder / "torch" / "index.html").write_text(f'<!DOCTYPE html><a href="{wheel.name}">{wheel.name}</a>')
-    return [f"--volume={folder}:/mnt:ro", "--build-arg=TORCH_CPU_INDEX=file:///mnt"]
-
-
 @pytest.mark.full
 @pytest.mark.cluster  # needs root
 @pytest.mark.timeout(3600)
-def test_buildah_builds_the_image_and_the_quickstart_runs_in_it(tmp_path: Path) -> None:
-    assert shutil.which("buildah"), "install buildah and debootstrap (.ci/system does)"
-    base = Path(os.environ.get("FEDSIM_TEST_BASE") or tmp_path / "base")  # set it to keep the base between runs
-    make_base(base)
-    buildah = ["buildah", f"--root={tmp_path}/storage", f"--runroot={tmp_path}/state", "--storage-driver=vfs"]
+def test_buildah_builds_the_image_and_the_quickstart_runs_in_it(images: Images) -> None:
+    container = images.buildah("from", "--pull-never", images.build_fedsim())
     try:
-        container = run(*buildah, "from", "scratch").strip()
-        run(*buildah, "add", container, base, "/")
-        run(*buildah, "config", "--env=PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", container)
-        run(*buildah, "commit", "--rm", container, "localhost/base")
-        options = ["--isolation=chroot", "--pull-never", "--from=localhost/base", "--tag=localhost/fedsim"]
-        run(*buildah, "build", *options, *local_torch_index(tmp_path / "wheels"), ROOT)
-
-        container = run(*buildah, "from", "--pull-never", "localhost/fedsim").strip()
-        inside = [*buildah, "run", "--isolation=chroot", container, "--"]
-        home = Path(run(*buildah, "mount", container).strip()) / "home" / "fedsim"
-        assert run(*inside, "id", "-u").strip() == "10001"
+        inside = ["run", "--isolation=chroot", container, "--"]
+        home = Path(images.buildah("mount", container)) / "home" / "fedsim"
+        assert images.buildah(*inside, "id", "-u") == "10001"
         assert (home / ".cache").stat().st_uid == 10001
         home.chmod(0o555)  # as under docker-compose.yml, only the volumes and /tmp are writable
-        run(*inside, "fedsim", *QUICKSTART)
+        images.buildah(*inside, "fedsim", *QUICKSTART)
         assert_quickstart_learned(home / "runs")
-        run(*inside, "pip", "check")
-        assert run(*inside, "python", "-c", "import torch; print(torch.__version__)").strip().endswith("+cpu")
+        images.buildah(*inside, "pip", "check")
+        assert images.buildah(*inside, "python", "-c", "import torch; print(torch.__version__)").endswith("+cpu")
     finally:
-        run(*buildah, "rm", "--all")
-        run(*buildah, "rmi", "--all", "--force")
+        images.buildah("rm", container)
