@@ -17,7 +17,7 @@ from fedsim.store.queries import Series
 
 WINDOW = 10
 """A point of a curve is the mean of this many rounds."""
-AVERAGED = f"mean of the last {WINDOW} rounds"
+AVERAGED = f"{WINDOW}-round mean"
 
 
 def is_estimate(metric: Metric) -> bool:

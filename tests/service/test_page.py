@@ -333,7 +333,8 @@ def test_all_runs_give_a_table_for_a_paper(
     for run, (strategy, alpha, seed) in enumerate(product(("fedavg", "scaffold"), (0.1, 1.0), (1, 2))):
         text = f"strategy: {{name: {strategy}}}\ndata: {{partition: {{alpha: {alpha}}}}}\n"
         start = replace(run_started(f"r{run}", strategy=strategy, seed=seed, wall_time=float(run)), scenario=text)
-        curve = [Evaluated(run=f"r{run}", round=r, values={"test_accuracy": r * (2 + run) / 20}) for r in (0, 1, 2)]
+        final = (2 + run) / 10 + (seed - 1.5) / 10_000 * (strategy == "scaffold")  # A test needs some spread.
+        curve = [Evaluated(run=f"r{run}", round=r, values={"test_accuracy": r * final / 2}) for r in (0, 1, 2)]
         store.write([start, *curve, RunEnded(run=f"r{run}", status="completed")])
     page.goto(f"{address}/#/?charts=off")
     expect(page.locator("td.setting + td.setting")).to_have_text(["1", "0.1"] * 2)

@@ -100,7 +100,7 @@ def test_selected_groups_are_drawn_and_compared(site, page, shoot):
     assert page.locator("main img").count() == 0
     shoot("study")
     page.get_by_role("button", name="Compare 6 runs").click()
-    expect(page.locator("#differences tbody tr").last).to_contain_text("3.0 [3.0, 3.0]")
+    expect(page.locator("#differences tbody tr").last).to_contain_text("3.0 (no spread)")
 
 
 @pytest.mark.browser

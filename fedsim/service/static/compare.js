@@ -54,7 +54,7 @@ export function showCompare(main, params) {
     });
     const chips = h("ul", { className: "chips", "aria-label": "Runs compared" });
     const rows = () => [["group", "run", "seed", "round", view.x, view.metric], ...result.runs.flatMap((run) => run.round.map((r, k) => [run.group, run.id, run.seed, r, run.x[k], run.y[k]]))];
-    const chart = new Chart({ title: "Comparison", className: "tall", log: params.get("log") === "1", file: "fedsim-compare", rows }, () => draw(result, view));
+    const chart = new Chart({ title: "Comparison", className: "tall", log: params.get("log") === "1" || view.metric === "sampling_variance", file: "fedsim-compare", rows }, () => draw(result, view));
     const table = h("section", { className: "card table-card", "aria-label": "Differences" });
     const problem = h("div");
     const results = resultsTable();
