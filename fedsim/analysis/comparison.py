@@ -35,6 +35,7 @@ from fedsim.analysis.paired_statistics import (
 from fedsim.analysis.per_client import (
     note_training_examples,
 )
+from fedsim.analysis.preparation import list_preparations
 from fedsim.analysis.results import Results
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.run_set import RunSet
@@ -557,9 +558,10 @@ def _build_confidence_interval_columns(name: str, interval: ConfidenceInterval) 
     return {name: interval.mean, f"{name}_low": interval.low, f"{name}_high": interval.high}
 
 
-def build_comparison_tables(comparison: Comparison) -> list[TextTable]:
-    """Return the text tables of a strategy comparison: tuning results, each metric, and the rounds to the target."""
-    result = [] if comparison.tuning is None else [comparison.tuning.as_table()]
+def build_comparison_tables(comparison: Comparison, *, trials: bool = True) -> list[TextTable]:
+    """Return the text tables of a strategy comparison: a fixed grid's trials, each metric, and rounds to the target."""
+    tuning = comparison.tuning
+    result = [tuning.as_table()] if trials and tuning is not None and tuning.budget is None else []
     measures = sorted(comparison.measures, key=lambda measure: measure.metric in RANKED_ON_REQUEST)
     result += [_build_metric_table(comparison, measure) for measure in measures]
     result += comparison._results.build_feature_tables()
@@ -660,6 +662,9 @@ def _format_p_value(difference: PairedDifference) -> str:
 def render_comparison_html(comparison: Comparison) -> str:
     """Return the result tables and the failed runs of a strategy comparison as HTML for a notebook."""
     body = "".join(table.as_html() for table in build_comparison_tables(comparison))
+    prepared = list_preparations({"": comparison})
+    body += "" if prepared.table is None else prepared.table.as_html()
+    body += "".join(f"<p>{escape(note)}</p>" for note in prepared.notes)
     failures = [f"{entry.label}, seed {entry.seed}: {entry.outcome.error}" for entry in comparison.failed]
     name, folder = escape(comparison.name), escape(str(comparison.folder))
     title = f"<p><b>{name}</b>, {len(comparison.seeds)} seeds, in <code>{folder}</code></p>"

@@ -3,11 +3,21 @@
 from __future__ import annotations
 
 import json
+from base64 import b64encode
+from collections.abc import Mapping
+from html import escape
+from pathlib import Path
 
 from fedsim.analysis import paper_figure, paper_table
-from fedsim.analysis.comparison import Comparison, build_comparison_tables, build_failed_or_empty_runs_table
+from fedsim.analysis.comparison import (
+    Comparison,
+    build_comparison_tables,
+    build_failed_or_empty_runs_table,
+)
 from fedsim.analysis.figures import name_methods, render_panels_png
 from fedsim.analysis.page.page import HtmlReportSection, page
+from fedsim.analysis.pictures.tuning import PICTURE_FILE, draw_tuning
+from fedsim.analysis.preparation import list_preparations
 from fedsim.analysis.tuning import TUNING_FILE as TUNING
 from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.metrics.event_json import to_json_types
@@ -38,7 +48,8 @@ def write_comparison_files(comparison: Comparison) -> None:
     sections = map(
         HtmlReportSection.from_table, [*build_comparison_tables(comparison), *([] if problems is None else [problems])]
     )
-    atomic_write(comparison.folder / HTML_FILE, page(comparison.name, panels, [*sections]).encode())
+    tuning = write_tuning_report(comparison.folder, {"": comparison})
+    atomic_write(comparison.folder / HTML_FILE, page(comparison.name, panels, [*sections, *tuning]).encode())
     atomic_write(comparison.folder / paper_table.TEX_FILE, paper_table.format_comparison_as_latex(comparison).encode())
     atomic_write(
         comparison.folder / paper_table.MARKDOWN_FILE, paper_table.format_comparison_as_markdown(comparison).encode()
@@ -48,3 +59,29 @@ def write_comparison_files(comparison: Comparison) -> None:
     )
     if panels:
         atomic_write(comparison.folder / PDF_FILE, paper_figure.render_vector_figure(title, panels, "pdf"))
+
+
+def write_tuning_report(folder: Path, comparisons: Mapping[str, Comparison]) -> list[HtmlReportSection]:
+    """Write the picture of the trials, and return the sections of a page that say how the methods were prepared."""
+    prepared = list_preparations(comparisons)
+    notes = "".join(f"<p>{escape(note)}</p>" for note in prepared.notes)
+    if prepared.table is None:
+        (folder / PICTURE_FILE).unlink(missing_ok=True)
+        return [HtmlReportSection("Tuning", notes)] if notes else []
+    searches, trials = {}, []
+    for setting, comparison in comparisons.items():
+        if (tuning := comparison.tuning) is not None:
+            for label in tuning.best_settings_by_method:
+                name = comparison.paper_names.get(label, label)
+                searches[f"{name}, {setting}" if setting else name] = tuning, label
+            if tuning.budget is not None or setting:
+                table = HtmlReportSection.from_table(tuning.as_table())
+                trials.append(HtmlReportSection(f"All trials {setting}".strip(), table.body, folded=True))
+    picture = draw_tuning(searches)
+    atomic_write(folder / PICTURE_FILE, picture)
+    image = f'<img alt="The validation score of each trial" src="data:image/png;base64,{b64encode(picture).decode()}">'
+    choices = HtmlReportSection.from_table(prepared.table)
+    return [
+        HtmlReportSection(choices.title, f'{choices.body}{notes}<div class="wide" tabindex="0">{image}</div>'),
+        *trials,
+    ]

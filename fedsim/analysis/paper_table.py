@@ -18,6 +18,7 @@ from fedsim.analysis.paired_statistics import (
     compute_median_rounds_to_target,
     paired_difference,
 )
+from fedsim.analysis.preparation import Preparations, list_preparations
 from fedsim.analysis.tables import choose_digits
 from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.metrics.registry import format_unit, get_display_name
@@ -89,10 +90,9 @@ _MARKDOWN = TableMarkupSyntax(escape_markdown, "{}e{}", "{}", "{} ± {}", "**{}*
 def format_comparison_as_latex(comparison: Comparison) -> str:
     r"""Return the results of a strategy comparison as a LaTeX table. It needs `\usepackage{booktabs}`."""
     header, rows = _format_header(comparison, _TEX), _build_strategy_rows(comparison, _TEX)
-    lines = [
-        f"% {line}"
-        for line in (*_format_caption(comparison).splitlines(), r"Needs \usepackage{booktabs} in the preamble.")
-    ]
+    prepared = (" ".join(line.split()) for line in list_preparations({"": comparison}).as_lines())
+    comments = (*_format_caption(comparison).splitlines(), *prepared, r"Needs \usepackage{booktabs} in the preamble.")
+    lines = [f"% {line}" for line in comments]
     lines += [rf"\begin{{tabular}}{{l{'r' * (len(header) - 1)}}}", r"\toprule", _format_tex_row(header), r"\midrule"]
     lines += [*map(_format_tex_row, rows), r"\bottomrule", r"\end{tabular}"]
     return "\n".join(lines) + "\n"
@@ -103,7 +103,18 @@ def format_comparison_as_markdown(comparison: Comparison) -> str:
     header, rows = _format_header(comparison, _MARKDOWN), _build_strategy_rows(comparison, _MARKDOWN)
     rule = ["---", *("---:" for _ in header[1:])]
     lines = ["| " + " | ".join(cells) + " |" for cells in (header, rule, *rows)]
-    return "\n".join([*lines, "", *(escape_markdown(line) for line in _format_caption(comparison).splitlines())]) + "\n"
+    prepared = list_preparations({"": comparison})
+    caption = map(escape_markdown, (*_format_caption(comparison).splitlines(), *prepared.notes))
+    return "\n".join([*lines, "", *caption, *format_choices_as_markdown(prepared)]) + "\n"
+
+
+def format_choices_as_markdown(prepared: Preparations) -> list[str]:
+    """Return the lines of the table of what tuning chose, which follows a table of results."""
+    if (table := prepared.table) is None:
+        return []
+    header, *rows = (map(escape_markdown, row) for row in (table.header, *table.rows))
+    lines = [f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(table.header), *rows)]
+    return ["", f"{escape_markdown(table.title)}:", "", *lines]
 
 
 def format_comparison_as_csv(comparison: Comparison) -> str:

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
+from fedsim.analysis.preparation import Preparation
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.system.files import atomic_write
 
@@ -26,6 +28,7 @@ class PlanEntry:
     method, style : the method's name and its curve style.
     setting : the run's value on each axis of `across:`.
     is_current : whether the latest call of `compare` in this folder included the run.
+    preparation : how the method was tuned. Plans of release 0.5 and earlier do not say.
     """
 
     method: str
@@ -34,6 +37,7 @@ class PlanEntry:
     seed: int
     is_baseline: bool = False
     is_current: bool = True
+    preparation: Preparation | None = None
 
 
 def read_plan(study: Path) -> dict[str, PlanEntry]:
@@ -42,8 +46,12 @@ def read_plan(study: Path) -> dict[str, PlanEntry]:
     try:
         if not path.is_file():
             return {}
-        runs = PLAN_FORMAT.upgrade(json.loads(path.read_bytes()), path)["runs"]
-        return {folder: PlanEntry(**entry) for folder, entry in runs.items()}
+        plan = PLAN_FORMAT.upgrade(json.loads(path.read_bytes()), path)
+        prepared = {}
+        for method in plan.get("preparations", ()):
+            preparation = Preparation(**method["of"] | {"trials": tuple(method["of"]["trials"])})
+            prepared |= dict.fromkeys(method["folders"], preparation)
+        return {folder: PlanEntry(**entry, preparation=prepared.get(folder)) for folder, entry in plan["runs"].items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return {}
 
@@ -55,5 +63,13 @@ def write_plan(study: Path, entries: Mapping[str, PlanEntry]) -> None:
         for folder, entry in read_plan(study).items()
         if folder not in entries and (study / folder).is_dir()
     }
-    runs = {folder: asdict(entry) for folder, entry in {**entries, **earlier}.items()}
-    atomic_write(study / PLAN_FILE, json.dumps({KEY: PLAN_FORMAT.version, "runs": runs}, indent=1).encode())
+    runs = {}
+    # A method's seeds share one copy of its trials.
+    preparations: dict[int, dict[str, Any]] = {}
+    for folder, entry in {**entries, **earlier}.items():
+        runs[folder] = {name: value for name, value in vars(entry).items() if name != "preparation"}
+        if entry.preparation is not None:
+            shared = preparations.setdefault(id(entry.preparation), {"of": vars(entry.preparation), "folders": []})
+            shared["folders"].append(folder)
+    plan = {KEY: PLAN_FORMAT.version, "runs": runs, "preparations": [*preparations.values()]}
+    atomic_write(study / PLAN_FILE, json.dumps(plan, indent=1).encode())

@@ -51,6 +51,11 @@ class TuningCandidateResult:
         return format_settings(self.values)
 
     @property
+    def mean(self) -> float:
+        """The mean score over its seeds."""
+        return sum(self.results) / len(self.results)
+
+    @property
     def has_score(self) -> bool:
         """Whether all of its runs finished."""
         return all(map(isfinite, self.results))

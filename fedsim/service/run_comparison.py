@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from pathlib import Path
+from shlex import quote
 from typing import Any, Literal
 
 import numpy as np
@@ -21,6 +23,7 @@ from fedsim.analysis.results import Results
 from fedsim.analysis.run_set import METHOD, RunSet, is_fraction, list_axes, shorten_key
 from fedsim.analysis.tables import choose_digits
 from fedsim.service.curve_downsampling import select_downsampled_indices
+from fedsim.service.run_index import IDS_PER_QUERY
 from fedsim.store.database import Store
 from fedsim.store.queries import RunMetricKey, Series, finite_or_none
 
@@ -132,7 +135,15 @@ def build_main_table(store: Store, ids: Sequence[str], metric: str, spread: str,
     first = next(run for run in runs.runs if run.row.run == ids[0])
     percent = _is_shown_in_percent(runs, metric)
     options = TableOptions(metrics=[metric], spread=spread, percent=percent, rank=rank, baseline=first.name_method())
-    return to_json(build_table(runs, options))
+    table = to_json(build_table(runs, options))
+    if (tuning := table["tuning"]) is not None:
+        # Trials have a database of their own, unless the scenario names one for all runs.
+        trials = [run for method in tuning["methods"] for trial in method["trials"] for run in trial["runs"]]
+        tuning["stored"] = [row.run for row in store.runs(trials[:IDS_PER_QUERY])]
+        tuned = (run for run in runs.runs if run.entry and run.entry.preparation and run.entry.preparation.trials)
+        folders = sorted({str(Path(run.row.folder).parent / "tuning") for run in tuned})
+        tuning["commands"] = [f"fedsim serve --store {quote(folder)}" for folder in folders if not tuning["stored"]]
+    return table
 
 
 def list_differing_settings(store: Store, ids: Sequence[str]) -> dict[str, dict[str, Any]]:

@@ -16,6 +16,7 @@ from fedsim.analysis.comparison_grid import SETTINGS_FOLDER, ComparisonGrid, wri
 from fedsim.analysis.curve_styles import assign_styles
 from fedsim.analysis.curves.plot import write_study_figure
 from fedsim.analysis.participation import do_runs_differ_in_participants
+from fedsim.analysis.preparation import Preparation
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.study_plan import PlanEntry, read_plan, write_plan
 from fedsim.analysis.tuning import GridSearchResults
@@ -343,9 +344,13 @@ def _record_plan(
     earlier = {entry.method: entry.style for entry in read_plan(study).values()}
     styles = assign_styles((part.names[label] for part, label, _ in runs.values()), earlier)
     entries = {}
+    prepared: dict[tuple[str, str], Preparation] = {}
     for folder, (part, label, run) in runs.items():
-        name = part.names[label]
-        entries[folder.name] = PlanEntry(name, styles[name], part.setting.values, run.scenario.seed, label == baseline)
+        name, place = part.names[label], (label, part.setting.label)
+        if place not in prepared:
+            prepared[place] = Preparation.of(label, run.scenario.strategy, part.tuning)
+        entry = PlanEntry(name, styles[name], part.setting.values, run.scenario.seed, label == baseline)
+        entries[folder.name] = replace(entry, preparation=prepared[place])
     write_plan(study, entries)
     return styles
 

@@ -10,8 +10,11 @@ from typing import Any
 from fedsim.analysis import paper_figure
 from fedsim.analysis.cards.result import PaperReproductionResult
 from fedsim.analysis.cards.summary import format_as_latex
+from fedsim.analysis.comparison_files import write_tuning_report
 from fedsim.analysis.figures import render_panels_png
 from fedsim.analysis.page.page import HtmlReportSection, page
+from fedsim.analysis.paper_table import escape_latex
+from fedsim.analysis.preparation import list_preparations
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write
@@ -40,10 +43,13 @@ def write_paper_reproduction_files(result: PaperReproductionResult) -> None:
         to_json_types({KEY: CARD_FORMAT.version, **result.as_json()}), indent=1, ensure_ascii=False, allow_nan=False
     )
     atomic_write(folder / JSON_FILE, f"{content}\n".encode())
-    atomic_write(folder / TEX_FILE, format_as_latex(result.summary_tables).encode())
-    tables = [result.provenance_table, *result.tables, result.runs_table]
+    prepared = list_preparations(result.comparisons)
+    comments = "".join(f"% {escape_latex(line)}\n" for line in prepared.as_lines())
+    atomic_write(folder / TEX_FILE, (comments + format_as_latex(result.summary_tables)).encode())
+    tables = [result.provenance_table, *(table for table in result.tables if table != prepared.table)]
     command = f"<pre>fedsim reproduce {escape(result.name)}{' --quick' if result.quick else ''}</pre>"
-    sections = [*map(HtmlReportSection.from_table, tables), HtmlReportSection("How to reproduce", command)]
+    sections = [*map(HtmlReportSection.from_table, tables), *write_tuning_report(folder, result.comparisons)]
+    sections += [HtmlReportSection.from_table(result.runs_table), HtmlReportSection("How to reproduce", command)]
     atomic_write(folder / HTML_FILE, page(title, result.panels, sections).encode())
     if result.panels:
         title = escape_control_characters(title)

@@ -17,7 +17,6 @@ from fedsim.analysis.cards.claims import (
 )
 from fedsim.analysis.cards.records import RunRecord
 from fedsim.analysis.cards.summary import (
-    build_chosen_settings_table,
     build_difference_tables,
     build_summary_table,
     read_rounds_to_target,
@@ -26,6 +25,7 @@ from fedsim.analysis.cards.summary import (
 from fedsim.analysis.comparison import Comparison, build_comparison_tables, list_time_and_update_count_tables
 from fedsim.analysis.figures import AxisOptions, ForestPlot, MetricSubplot
 from fedsim.analysis.paired_statistics import compute_t_confidence_interval
+from fedsim.analysis.preparation import list_preparations
 from fedsim.analysis.run_result import NOT_RUN
 from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval
 from fedsim.metrics.registry import get_display_name
@@ -198,7 +198,7 @@ class PaperReproductionResult:
 
         Each table is paired with the name of its metric.
         """
-        chosen = build_chosen_settings_table(self.comparisons)
+        chosen = list_preparations(self.comparisons).table
         optional = {"published": self.published_numbers_table, "tuning": chosen}
         tables = [(name, table) for name, table in optional.items() if table is not None]
         is_plain = "" in self.comparisons and not self.card.columns and not self.added
@@ -206,7 +206,7 @@ class PaperReproductionResult:
             tables += [("summary", table) for table in self.summary_tables]
             return tables + [("differences", table) for table in build_difference_tables(self.card, self.comparisons)]
         budgets = list_time_and_update_count_tables(self.comparison)
-        measured = build_comparison_tables(self.comparison)[self.comparison.tuning is not None :]
+        measured = build_comparison_tables(self.comparison, trials=False)
         measured = measured[: len(measured) - len(budgets)]
         # The tables of features, such as privacy, stand between those of the metrics and that of the target.
         names = [measure.name for measure in self.comparison.measures]

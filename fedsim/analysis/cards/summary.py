@@ -143,21 +143,6 @@ def _name_winner(card: Card, comparison: Comparison, paired: Paired) -> str:
     return "no clear winner"
 
 
-def build_chosen_settings_table(comparisons: dict[str, Comparison]) -> TextTable | None:
-    """Return what tuning chose for each entry and setting, or None if nothing was tuned."""
-    rows = []
-    for setting, comparison in comparisons.items():
-        if (tuning := comparison.tuning) is not None:
-            for label, best in tuning.best_settings_by_method.items():
-                trials = [point for point in tuning.grid_points if point.label == label]
-                diverged = sum(any(value != value for value in point.results) for point in trials)
-                count = f"{len(trials)}, {diverged} diverged" if diverged else str(len(trials))
-                edges = ", ".join(tuning.find_hyperparameters_at_grid_edge(best))
-                rows.append((f"{label}, {setting}" if setting else label, best.settings_text, count, edges))
-    header = ("", "chosen", "trials", "at the edge of its grid")
-    return TextTable("Chosen on validation data", header, tuple(rows)) if rows else None
-
-
 def format_as_latex(tables: Sequence[TextTable]) -> str:
     """Return summary tables as the blocks of a `tabular`. Columns that would not fit a page get further ones."""
     *values, seeds = range(1, len(tables[0].header))

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.analysis.digits import Digits
 from fedsim.analysis.main_table.model import WORSE, Cell, Column, MainTable
 from fedsim.analysis.main_table.values import UNREACHED
-from fedsim.analysis.paper_table import escape_latex, escape_markdown, fit_tabular_to_line
+from fedsim.analysis.paper_table import escape_latex, escape_markdown, fit_tabular_to_line, format_choices_as_markdown
 from fedsim.analysis.run_set import METHOD, format_key_value, shorten_key
 from fedsim.analysis.tables import TextTable, choose_digits
 from fedsim.core import ScenarioError
@@ -130,6 +130,7 @@ def format_as_text(table: MainTable) -> str:
     header, *body = (tuple(" ".join(text.split()) for text in row) for row in (_list_flat_header(table), *rows))
     notes = [note.replace("Bold:", "[ ]:") for note in table.notes[1:]]
     lines = [TextTable(table.notes[0], header, tuple(body)).as_text(), *notes]
+    lines += [] if table.prepared.table is None else ["", table.prepared.table.as_text()]
     return escape_control_characters("\n".join(lines) + "\n")
 
 
@@ -141,7 +142,10 @@ def format_as_markdown(table: MainTable) -> str:
         for place, cells in zip(table.rows, _format_cells(table), strict=True)
     ]
     lines = [f"| {' | '.join(cells)} |" for cells in (map(escape_markdown, _list_flat_header(table)), rule, *rows)]
-    return "\n".join([*lines, "", escape_markdown(" ".join(table.notes))]) + "\n"
+    return (
+        "\n".join([*lines, "", escape_markdown(" ".join(table.notes)), *format_choices_as_markdown(table.prepared)])
+        + "\n"
+    )
 
 
 def _format_latex_number(text: str) -> str:
@@ -193,7 +197,7 @@ def format_as_latex(table: MainTable) -> str:
         names = ["" if place[: k + 1] == previous[: k + 1] else escape_latex(name) for k, name in enumerate(place)]
         lines.append(_join_latex_row([*names, *map(_format_latex_cell, row, marks)]))
         previous = place
-    notes = "".join(f"% {escape_latex(note)}\n" for note in table.notes)
+    notes = "".join(f"% {escape_latex(note)}\n" for note in dict.fromkeys((*table.notes, *table.prepared.as_lines())))
     return notes + fit_tabular_to_line([*lines, r"\bottomrule", r"\end{tabular}"])
 
 
@@ -270,6 +274,7 @@ def to_json(table: MainTable) -> dict[str, Any]:
         "header": [[{"text": text, "span": span} for text, span in spans] for spans in _list_header_rows(table)],
         "rows": [{"names": list(place), "cells": [asdict(cell) for cell in cells]} for place, cells in rows],
         "notes": table.notes,
+        "tuning": table.prepared.as_json(),
         **{name: FORMATS[name](table) for name in ("latex", "markdown", "csv")},
     }
 

@@ -20,11 +20,13 @@ from fedsim.analysis.paired_statistics import (
     PairedRounds,
     compute_t_confidence_interval,
 )
+from fedsim.analysis.preparation import Preparations
 from fedsim.analysis.run_set import (
     METHOD,
     Coordinates,
     RecordedRun,
     RunSet,
+    format_key_value,
     is_fraction,
     list_axes,
     list_differing_keys,
@@ -144,6 +146,7 @@ class MainTable:
     columns: Sequence[Column]
     cells: Sequence[Sequence[Cell]]
     notes: list[str] = field(default_factory=list)
+    prepared: Preparations = field(default_factory=lambda: Preparations({}))
 
     @property
     def measures(self) -> list[Measure]:
@@ -194,6 +197,7 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
         for row in rows
     ]
     table = MainTable(options, row_keys, column_keys, rows, columns, cells)
+    table = replace(table, prepared=_collect_preparations(keys, runs.order(keys, groups), picked))
     baseline = _compare_rivals(table, groups)
     table.notes.extend(_describe_table(table, expected, baseline))
     table.notes.extend(describe_units_of_epsilon(run.get_summary_section("privacy") for run in runs.runs))
@@ -203,7 +207,21 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
     if repeats := sum(len(groups[place]) - len(seeds) for place, seeds in picked.items()):
         table.notes.append(f"Left out: {repeats} runs that repeat a seed.")
     table.notes.extend(runs.describe_earlier_runs(keys))
+    table.notes.extend(table.prepared.notes)
     return table
+
+
+def _collect_preparations(
+    keys: Sequence[str], places: Sequence[Coordinates], picked: Mapping[Coordinates, Mapping[int, RecordedRun]]
+) -> Preparations:
+    """Return what the plans of comparisons say about the cells' runs."""
+    methods = {}
+    for place in places:
+        known = [run for run in picked[place].values() if run.entry and run.entry.preparation]
+        if (run := max(known, key=lambda run: run.row.started, default=None)) and run.entry and run.entry.preparation:
+            setting = (format_key_value(key, value) for key, value in zip(keys, place, strict=True) if key != METHOD)
+            methods[run.name_method(keys), ", ".join(setting)] = run.entry.preparation
+    return Preparations(methods)
 
 
 def _choose_keys(runs: RunSet, options: TableOptions) -> tuple[list[str], list[str]]:

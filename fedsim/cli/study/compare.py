@@ -148,6 +148,8 @@ def compare(
     from fedsim.analysis.comparison_files import CSV_FILE, HTML_FILE, JSON_FILE, PDF_FILE, PNG_FILE
     from fedsim.analysis.comparison_grid import ComparisonGrid
     from fedsim.analysis.paper_table import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
+    from fedsim.analysis.pictures.tuning import PICTURE_FILE
+    from fedsim.analysis.preparation import list_preparations
     from fedsim.analysis.tuning import TUNING_FILE as TUNING
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target_metric_value
@@ -174,7 +176,10 @@ def compare(
         raise typer.Exit(comparison.exit_code)
     for table in build_comparison_tables(comparison):
         typer.echo(f"\n{table.as_text()}")
-    names = ", ".join((CSV_FILE, JSON_FILE, PNG_FILE, HTML_FILE, *([TUNING] if comparison.tuning is not None else [])))
+    if preparation := list_preparations({"": comparison}).as_text():
+        typer.echo(f"\n{preparation}")
+    tuning_files = [TUNING, PICTURE_FILE] if (comparison.folder / PICTURE_FILE).exists() else []
+    names = ", ".join((CSV_FILE, JSON_FILE, PNG_FILE, HTML_FILE, *tuning_files))
     paper_files = ", ".join((PDF_FILE, TEX_FILE, MARKDOWN_FILE, TABLE_CSV_FILE))
     typer.echo(f"\n{comparison.folder}/: {names}; for a paper {paper_files}; and a folder for each run")
     for reason in comparison.rerun_reasons:
@@ -223,7 +228,7 @@ def _print_grid(grid: ComparisonGrid) -> None:
     from fedsim.analysis.paper_table import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
 
     for label, comparison in grid.comparisons.items():
-        if comparison.tuning is not None:
+        if comparison.tuning is not None and comparison.tuning.budget is None:
             typer.echo(f"\n{label}: {comparison.tuning.as_table().as_text()}")
     typer.echo(f"\n{format_grid_as_text(grid)}")
     files = ", ".join((TEX_FILE, MARKDOWN_FILE, TABLE_CSV_FILE, FIGURE_FILE))

@@ -80,6 +80,7 @@ def reproduce(
             "name the paper experiment (card) to reproduce; `fedsim reproduce --list` shows the choices"
         )
     from fedsim.analysis.cards.files import HTML_FILE, JSON_FILE, PNG_FILE, SVG_FILE, TEX_FILE
+    from fedsim.analysis.preparation import list_preparations
     from fedsim.cli.study.compare import print_failed_or_empty_runs
     from fedsim.study.reproduce import load_paper_reproduction_card
     from fedsim.study.reproduce import reproduce as run
@@ -108,6 +109,9 @@ def reproduce(
     if not quiet or add:
         for table in result.summary_tables if quiet else result.tables[1:]:
             typer.echo(f"\n{table.as_text()}")
+    if not quiet:
+        for note in list_preparations(result.comparisons).notes:
+            typer.echo(note)
     if add:
         typer.echo(f"\n{(result.folder / TEX_FILE).read_text('utf-8')}")
     _print_claim_verdicts(result)

@@ -33,13 +33,27 @@ export function resultsTable() {
   return { node: h("section", { className: "card table-card", "aria-label": "Results" }, bar, body), load };
 }
 
-function render({ header, row_titles: titles, rows, notes }) {
+function render({ header, row_titles: titles, rows, notes, tuning }) {
   const heads = header.map((spans, depth) => h("tr", {},
     titles.map((title) => (depth === header.length - 1 ? h("th", { scope: "col" }, title) : h("td"))),
     spans.map(({ text, span }) => h(text ? "th" : "td", { scope: text ? "col" : null, colspan: String(span), className: span > 1 ? "spanning" : "num" }, text))));
   const lines = rows.map(({ names, cells }) => h("tr", {}, names.map((name) => h("th", { scope: "row" }, name)), cells.map(cell)));
   const table = h("table", { id: "results" }, h("thead", {}, heads), h("tbody", {}, lines));
-  return [h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": "Table of results" }, table), h("p", { className: "quiet" }, notes.join(" "))];
+  return [h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": "Table of results" }, table), h("p", { className: "quiet" }, notes.join(" ")), ...(tuning ? renderTuning(tuning) : [])];
+}
+
+// One line for each method, which opens to its trials. A run that is in this store links to its page.
+function renderTuning({ title, methods, stored, commands }) {
+  const links = (runs) => runs.filter((id) => stored.includes(id)).flatMap((id) => [" ", h("a", { href: `#/runs/${id}` }, "open")]);
+  const line = ({ values, score, runs }) => h("tr", {}, h("th", { scope: "row" }, values), h("td", {}, score), h("td", {}, String(runs.length), links(runs)));
+  const head = () => h("thead", {}, h("tr", {}, ["Trial, the best first", "Score", "Seeds"].map((text) => h("th", { scope: "col" }, text))));
+  function method({ cells: [name, runs, chosen, verdict], trials }) {
+    if (!trials.length) return h("p", {}, `${name}: ${verdict}`);
+    const table = h("table", {}, head(), h("tbody", {}, trials.map(line)));
+    return h("details", {}, h("summary", {}, `${name}: ${chosen} (runs: ${runs}; ${verdict})`), h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": `Trials of ${name}` }, table));
+  }
+  const hints = commands.map((command) => h("p", { className: "quiet" }, "For the trials' curves, run ", h("code", {}, command)));
+  return [h("div", { id: "tuning" }, h("h3", {}, title), methods.map(method), hints)];
 }
 
 function cell({ mean, spread, mark, note, bold }) {

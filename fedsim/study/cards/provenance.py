@@ -48,6 +48,8 @@ def compute_dataset_sha256(data: Any) -> str:
             digest.update(np.ascontiguousarray(value).tobytes())
         elif is_dataclass(value) and not isinstance(value, type):
             for field in fields(value):
+                if field.metadata.get("unhashed"):
+                    continue
                 item = getattr(value, field.name)
                 # A field that a later release adds must not change the hash.
                 if type(item) is not type(field.default) or item != field.default:
