@@ -2,7 +2,7 @@
 
     python -m benchmarks.auto_beta --seeds 10
 
-This produces the table in docs/explanation/bias-and-variance.md. Finished runs are kept in `--out` and are not
+This gives the figures in docs/explanation/bias-and-variance.md. Finished runs are kept in `--out` and are not
 repeated. A run's score is its mean test accuracy over the last three evaluations. For each seed, all betas see the same
 data, initial parameters and client availability.
 """
