@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
@@ -16,6 +16,7 @@ from fedsim.data.partitions.assignment import Ints
 
 _NUMERIC_COLUMNS = [0, 1, 3, 4, 5, 7, 8, 9]
 _CHEST_PAIN, _RESTING_ECG, _DIAGNOSIS = 2, 6, 13
+_HOSPITALS = ("Cleveland", "Hungary", "Switzerland", "Long Beach")
 _TRAIN_SHARE = 0.66
 _SPLIT_SEED = 43
 
@@ -45,7 +46,7 @@ class HeartDisease(DownloadedDataset):
         x, y, is_train = (np.concatenate(arrays) for arrays in zip(*hospitals, strict=True))
         owners = np.repeat(np.arange(self.clients), [len(labels) for _, labels, _ in hospitals])
         data = build_partitioned_dataset(x, y, owners[is_train], self.clients, 2, train=np.flatnonzero(is_train))
-        return assign_test_examples(data, owners[~is_train])
+        return replace(assign_test_examples(data, owners[~is_train]), names_of_clients=_HOSPITALS)
 
 
 def _read_hospital(path: Path) -> tuple[npt.NDArray[np.float32], Ints, npt.NDArray[np.bool_]]:
