@@ -59,6 +59,7 @@ def use_every_level(seed):
     return weights, gradient, network.arrays["statistics"], np.array(loss), evaluator.predict(batch).numpy()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [0, BRANCHED])
 def test_other_bits_need_another_version(first):
     arrays = (array for seed in range(first, first + 40) for array in use_every_level(seed))

@@ -1,12 +1,16 @@
-/* A dense layer: y [batch][out] = x [batch][in] w^T + bias, with w [out][in] as in PyTorch. */
+/* A dense layer: y [batch][out] = x [batch][in] w^T + bias, with w [out][in] as in PyTorch.
+ * Backward: dx = dy w, dw = dy^T x, and dbias is the sum of dy over the batch. */
 #include "dense.h"
 #include "matrix.h"
 #include "sgd.h"
 
 enum {
-    SPAN = 1024,   /* Four rows of so many weights fit the first-level cache, */
-    EXAMPLES = 66, /* and so many examples the second. */
-    UNITS = 24,    /* So many rows of weights give their part of dx, and are updated while they are in the cache. */
+    SPAN = 1024,       /* Four rows of so many weights fit the first-level cache, */
+    EXAMPLES = 66,     /* and so many examples the second. */
+    UNITS = 24,        /* So many rows of weights give their part of dx, and are updated while they are in the cache. */
+    LARGE_BATCH = 48,  /* From so many examples on, reloading dx costs more, and a part has five times as many rows. */
+    INPUTS = 16384,    /* The columns of a part cover about so many floats of x, */
+    MIN_COLUMNS = 256, /* unless that gives it fewer columns than this. */
 };
 
 Index dense_scratch_size(const Layer *layer) { return layer->y.pixel * LANES; }
@@ -81,7 +85,8 @@ static void deliver_weight_gradient(const Call *call, const Layer *layer, Part p
 /* One pass over the weights. Without `dy`, they get no gradient. */
 static void visit_weights(const Call *call, const Layer *layer, bool needs_dx, const float *dy, Index dy_row) {
     Index in = layer->x.channels, out = layer->y.channels, whole = in / LANES * LANES;
-    Index widest = most(256, 16384 / call->batch), units = !needs_dx ? out : call->batch < 48 ? UNITS : 5 * UNITS;
+    Index widest = most(MIN_COLUMNS, INPUTS / call->batch);
+    Index units = !needs_dx ? out : call->batch < LARGE_BATCH ? UNITS : 5 * UNITS;
     Index width = round_up(divide_up(in, divide_up(in, widest)), 2 * LANES);
     for (Part part = {0}; part.column < in; part.column += part.columns) {
         part.columns = part.column < whole ? least(width, whole - part.column) : in - whole;

@@ -1,9 +1,6 @@
 /* Choose between narrow and wide vectors when the library loads. */
 #include "matrix.h"
 
-EXPORT int fedsim_choose_vectors(int wants_wide);
-EXPORT const char *fedsim_name_vectors(void);
-
 bool uses_wide;
 
 /* The compiler's test includes that the operating system saves the wide registers. */
@@ -18,13 +15,13 @@ static bool has_wide(void) {
 }
 
 /* These sizes need wide tiles of two heights and two widths, and a narrow one. */
-enum { ROWS = 11, COLUMNS = 88, DEPTH = 13, SIZE = ROWS * COLUMNS };
+enum { ROWS = 11, COLUMNS = 88, DEPTH = 13, SIZE = ROWS * COLUMNS, NUMBERS = DEPTH * COLUMNS, RESULTS = 2 * SIZE };
 
 /* Add a product to the first half of `c`, and take an SGD step on it, with the velocity in the second half. */
 static void multiply_samples(float *c) {
-    float numbers[DEPTH * COLUMNS];
-    FOR (i, DEPTH * COLUMNS) numbers[i] = (float)(i * i % 1009) / 1009 - 0.5F;
-    FOR (i, 2 * SIZE) c[i] = numbers[i % SIZE];
+    float numbers[NUMBERS];
+    FOR (i, NUMBERS) numbers[i] = (float)(i * i % 1009) / 1009 - 0.5F;
+    FOR (i, RESULTS) c[i] = numbers[i % SIZE];
     Product p = {.rows = ROWS,
                  .columns = COLUMNS,
                  .depth = DEPTH,
@@ -42,21 +39,22 @@ static void multiply_samples(float *c) {
 }
 
 static bool has_same_bits(void) {
-    float c[2][2 * SIZE];
+    float c[2][RESULTS];
     FOR (width, 2) {
         uses_wide = width;
         multiply_samples(c[width]);
     }
-    FOR (i, 2 * SIZE)
+    FOR (i, RESULTS)
         if (c[0][i] != c[1][i]) return false;
     return true;
 }
 
 /* Use wide vectors if they are wanted, present and correct. Return whether they turned out faulty. */
-int fedsim_choose_vectors(int wants_wide) {
+EXPORT int fedsim_choose_vectors(int wants_wide) { // NOLINT(misc-use-internal-linkage)
     bool tries = wants_wide && has_wide();
     uses_wide = tries && has_same_bits();
     return tries && !uses_wide;
 }
 
-const char *fedsim_name_vectors(void) { return uses_wide ? "AVX-512" : VECTOR_NAME; }
+// NOLINTNEXTLINE(misc-use-internal-linkage)
+EXPORT const char *fedsim_name_vectors(void) { return uses_wide ? "AVX-512" : VECTOR_NAME; }
