@@ -28,7 +28,7 @@ typedef struct {
 } Range;
 
 /* Where the vectors of one entry per channel start in scratch memory. A double takes two floats. */
-enum { SUMS = 0, PRODUCTS = 2, B = 4, C, DWEIGHT, DBIAS, NUM_VECTORS };
+enum { SUMS = 0, PRODUCTS = 2, B = 4, C = 5, DWEIGHT = 6, DBIAS = 7, NUM_VECTORS = 8 };
 
 Index TWIN(norm_scratch_size)(const Layer *layer) { return NUM_VECTORS * layer->x.pixel; }
 
