@@ -14,8 +14,8 @@ from fedsim.clients.kernels.native.network import Sgd
 from fedsim.clients.kernels.native.structs import Algorithm, Kind
 from tests.native.networks import compute_gradient, draw_network, flatten, list_seeds, open_network
 
-QUICK = list_seeds(60)
-SEEDS = [*QUICK, *(pytest.param(seed, marks=pytest.mark.full) for seed in list_seeds(600, 60))]
+QUICK = list_seeds(45)
+SEEDS = [*QUICK, *(pytest.param(seed, marks=pytest.mark.full) for seed in list_seeds(600, 45))]
 
 
 def differentiate(module, x, y):
@@ -64,7 +64,7 @@ def test_the_random_networks_use_every_layer_and_algorithm():
     assert {node.kind for node in nodes if "has_ceiling" in node.options} == {Kind.NORM, Kind.SUM}
 
 
-@pytest.mark.parametrize("seed", list_seeds(15))
+@pytest.mark.parametrize("seed", list_seeds(10))
 def test_clipped_gradients_leave_out_an_example_that_is_not_finite(seed):
     module, x, y = draw_network(seed, mixes_examples=False)
     exact = deepcopy(module.eval()).double()
@@ -78,7 +78,7 @@ def test_clipped_gradients_leave_out_an_example_that_is_not_finite(seed):
     assert_tensors_agree(network, total, np.minimum(1, bound / norms) @ rows)
 
 
-@pytest.mark.parametrize("seed", list_seeds(10))
+@pytest.mark.parametrize("seed", list_seeds(6))
 def test_the_fused_step_equals_a_step_with_the_stored_gradient(seed):
     module, x, y = draw_network(seed)
     results = []

@@ -1,7 +1,12 @@
 /* Cut a matrix product into parts that fit the cache, and transpose matrices. */
 #include "matrix.h"
 
-enum { PANEL = 4096 };
+enum {
+    PANEL = 4096,         /* So many floats of b stay in the first-level cache, */
+    PANEL_COLUMNS = 64,   /* in at most so many columns. */
+    MIN_PANEL_DEPTH = 48, /* Panels cost more than they save below this depth, */
+    MIN_PANEL_ROWS = 18,  /* or if fewer rows read them. */
+};
 
 /* Wide vectors take all columns that fill them. */
 static void multiply_cached(const Product *p) {
@@ -13,7 +18,8 @@ static void multiply_cached(const Product *p) {
 /* Take one plane's b in panels that stay in the first-level cache. Splitting a sum in this way changes no bit. */
 static void multiply_panels(const Product *p, Index plane) {
     _Alignas(64) float panel[PANEL];
-    Index width = round_up(divide_up(p->columns, divide_up(p->columns, 64)), p->columns > 64 ? 2 * LANES : LANES);
+    Index across = divide_up(p->columns, PANEL_COLUMNS);
+    Index width = round_up(divide_up(p->columns, across), across > 1 ? 2 * LANES : LANES);
     Index depth = divide_up(p->depth, divide_up(p->depth, PANEL / width));
     Product part = *p;
     part.planes = 0;
@@ -43,7 +49,8 @@ static void multiply_panels(const Product *p, Index plane) {
 }
 
 void multiply(const Product *p) {
-    if (p->sgd || p->depth * p->columns <= PANEL || p->depth < 48 || p->rows < 18) multiply_cached(p);
+    if (p->sgd || p->depth * p->columns <= PANEL || p->depth < MIN_PANEL_DEPTH || p->rows < MIN_PANEL_ROWS)
+        multiply_cached(p);
     else
         FOR (plane, most(p->planes, 1)) multiply_panels(p, plane);
 }
