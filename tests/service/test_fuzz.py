@@ -23,7 +23,7 @@ AS_DECLARED = [
     status_code_conformance, content_type_conformance, response_headers_conformance, response_schema_conformance,
 ]  # fmt: skip
 OPERATIONS = [
-    "GET /api/compare", "GET /api/groups", "GET /api/groups/curves",
+    "GET /api/compare", "GET /api/groups", "GET /api/groups/curves", "GET /api/groups/styles",
     "GET /api/runs", "GET /api/runs/{run}", "GET /api/runs/{run}/client-scores",
     "GET /api/runs/{run}/clients", "GET /api/runs/{run}/graph",
     "GET /api/runs/{run}/notices", "GET /api/runs/{run}/participation", "GET /api/runs/{run}/rounds",
