@@ -48,7 +48,7 @@ class CommandResult:
 
     Attributes
     ----------
-    values, arrays : the reply to the main process, as JSON values and 1-D arrays.
+    values, arrays : the reply to the driver, as JSON values and 1-D arrays.
     publication : what all nodes can read while they run the next command, or None.
     """
 

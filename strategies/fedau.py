@@ -2,7 +2,8 @@
 
 Wang and Ji, "A lightweight method for tackling unknown participation statistics in federated averaging", ICLR 2024,
 arXiv 2306.03401, Algorithms 1 and 2, and the authors' public code. The weight w_i is the mean number of rounds between
-client i's participations so far. With S the participants and delta_i their updates:
+client i's participations so far, as `participation_intervals` computes it. With S the participants and delta_i their
+updates:
 
     v = (1/N) sum_S w_i delta_i        with w_i from before this round
 

@@ -76,7 +76,7 @@ class FedAvg(Rule[InverseProbabilities]):
         self, state: InverseProbabilities, cohort: Cohort, sums: Sums
     ) -> tuple[InverseProbabilities, Vector | None]:
         after = state.update_estimate(cohort)
-        # Return None rather than zeros, so that server momentum and weight decay do not move the model either.
+        # Return None rather than zeros, so that a server optimizer and weight decay can skip the round too.
         if len(cohort) == 0:
             return after, None
         if self.normalise == "participants":

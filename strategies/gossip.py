@@ -10,7 +10,7 @@ available client trains its own model x_i and then merges, using the mixing weig
 
 The mean and variance are over a tensor's entries. Averaging N uncorrelated models divides that variance by N, which
 destroys the initialization of a deep network. The variance correction restores it. Its factor tends to 1 as the models
-align, so it needs no schedule.
+align, so it needs no schedule. A tensor whose average has no variance left, or is a copy of one model, is not scaled.
 
 An absent client neither trains nor merges. A client that receives no model keeps its own. Absent clients and dropped
 edges leave a smaller graph, whose weights are recomputed. On undirected graphs, Metropolis-Hastings weights stay doubly
@@ -24,8 +24,8 @@ trained model y_i:
 `peers/mixing_matrix.py` defines m_ij, `peers/exchange.py` which messages arrive, and `peers/gradient_tracking.py` the
 option `tracking`.
 
-The coordinating process keeps the messages in flight and the clients' clocks. The clients hold their models, their
-momentum and the models that they have received.
+The driver keeps the messages in flight and the clients' clocks. The clients hold their models, their momentum
+and the models that they have received.
 
 Departures from the paper: the mixing weights, the variance target and the corrected tensors are options.
 """

@@ -184,7 +184,7 @@ class RuleStrategy(ServerStrategy):
         return flower_records.build_model_record(arrays, self._round.instructions)
 
     def choose_participants(self, server_round: int, grid: NodeGrid) -> RoundWork:
-        """Choose a round's participants and return their training tasks, as Flower messages if nodes are remote."""
+        """Choose a round's participants and return their tasks. Only Flower's own engine needs them as messages."""
         self._remember_grid(grid)
         return (
             self.build_node_training_tasks(server_round)

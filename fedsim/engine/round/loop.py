@@ -143,9 +143,9 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         while self._may_continue(rounds) and self.progress.round < (rounds if until is None else until):
             round = self.progress.round + 1
             self.round_timings = {}
+            self.check_folder(round)
             for feature in self.features:
                 feature.before_round(round)
-            self.check_folder(round)
             self.on_phase("choose", round)
             work = self.call_and_record_duration("choose_s", self._choose, round)
             self.on_phase("send", round)
