@@ -452,7 +452,8 @@ class Evaluator:
         for first in chunks[::count]:
             rows = slice(first * size, min(first + count, chunks.stop) * size)
             outputs = forward.run_batches(as_readonly_tensor(test.x[rows], self._device), size)
-            for output, y in zip(outputs, copy_to_tensor(test.y[rows], self._device).split(size), strict=True):
+            targets = torch.split(copy_to_tensor(test.y[rows], self._device), size)
+            for output, y in zip(outputs, targets, strict=True):
                 yield output, y.clone(), False
 
     def _run_test_batch(self, number: int) -> tuple[Tensor, Tensor, bool]:

@@ -44,8 +44,8 @@ class NativeForward:
         """Return the outputs of consecutive batches of `size` examples, with the bits that one call for each gives."""
         network, program = self._network, self._network.program
         if program.dropouts or program.batch_norms:
-            return map(self, x.split(size))
+            return map(self, torch.split(x, size))
         network.load(self._weights, program.statistics.read())
         parts = [part for batch in Batch.from_tensors(x).split(size) for part in batch.split(network.pass_limit)]
         # Rounding in PyTorch depends on alignment.
-        return map(Tensor.clone, network.forward(*parts)[0].split(size))
+        return map(Tensor.clone, torch.split(network.forward(*parts)[0], size))
