@@ -149,7 +149,8 @@ class GridSearchResults:
             if self.validation_fraction is None
             else f"{self.validation_fraction:.3g} of the training examples, held out"
         )
-        return f"{get_display_name(self.metric)} on {on}"
+        name = get_display_name(self.metric)
+        return f"{name if self.validation_fraction is None else name.replace('test ', 'validation ')} on {on}"
 
     @property
     def summary_lines(self) -> list[str]:

@@ -6,8 +6,9 @@ they are executed. It has four stages:
 1. Try the grid of starting values.
 2. While all trials have diverged or score alike, as they do at chance, try much smaller and larger rates.
 3. Try the neighbors of the best point, first at a factor of 4 and then of 2. One direction trades the client's rate
-   against the server's at a constant product, because good values lie along that ridge.
-4. Give the best few points further seeds. A sixth of the budget is kept for this, and it may take up to a third.
+   against the server's at a constant product, because good values lie along that ridge. Then do the same for the
+   runners-up, because noise may have stopped the search too soon.
+4. Spend the last quarter of the budget on further seeds for the best few points.
 
 A *point* has one number per axis. Its *scores* are one per seed; higher is better, and NaN means diverged.
 """
@@ -16,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice, product
+from itertools import product
 from math import inf, isfinite
 from typing import Literal
 
@@ -94,7 +95,7 @@ def propose(space: Space, scores: Scores, budget: int) -> list[Point]:
     >>> propose(space, {(0.1,): [0.6], (0.025,): [0.4], (0.4,): [0.8]}, budget=24)
     [(1.6,), (0.8,), (0.2,)]
     """
-    reserved = 2 * round(budget / 12)
+    reserved = budget // 4 if budget >= 8 else 0
     # A batch has a fixed size, because the number of cores must not change the search.
     room = max(0, min(max(2, budget // 8), budget - reserved - len(scores)))
     if not scores and len(space.grid) > 1:
@@ -104,10 +105,11 @@ def propose(space: Space, scores: Scores, budget: int) -> list[Point]:
         return _take_new(space, {}, [start, *_list_neighbors(space, start, {})], room)
     if all(len(seeds) == 1 for seeds in scores.values()):
         points = _take_new(space, scores, _list_rungs(space, scores), room)
-        points = points or _take_new(space, scores, _list_neighbors(space, _rank(scores)[0], scores), room)
+        neighbors = (point for center in _rank(scores) for point in _list_neighbors(space, center, scores))
+        points = points or _take_new(space, scores, neighbors, room)
         if points:
             return points
-    return _choose_repeats(scores, min(budget - len(scores), max(reserved, budget // 3)))
+    return _choose_repeats(scores, budget - len(scores))
 
 
 def _rank(scores: Scores) -> list[Point]:
@@ -115,8 +117,13 @@ def _rank(scores: Scores) -> list[Point]:
 
 
 def _take_new(space: Space, scores: Scores, points: Iterable[Point], count: int) -> list[Point]:
-    new = (point for point in dict.fromkeys(points) if point not in scores and space.is_valid(point))
-    return list(islice(new, count))
+    new: list[Point] = []
+    for point in points:
+        if len(new) >= count:
+            break
+        if point not in scores and point not in new and space.is_valid(point):
+            new.append(point)
+    return new
 
 
 def _list_rungs(space: Space, scores: Scores) -> Iterator[Point]:
@@ -147,7 +154,7 @@ def _list_moves(space: Space) -> Iterator[Move]:
 
 
 def _list_neighbors(space: Space, best: Point, scores: Scores) -> list[Point]:
-    """Return the neighbors that do not lie behind a worse point. Those on an untried side come first."""
+    """Return the neighbors that do not lie behind a tried point. Those on an untried side come first."""
     moves = sorted(_list_moves(space), key=lambda move: all(_is_tried(space, scores, best, *s) for s in move.items()))
     moved = [space.move(best, move) for move in moves]
     moved = [point for point in moved if not any(_lies_between(other, best, point) for other in scores)]
