@@ -36,7 +36,8 @@ from fedsim.backends.serial import SerialGrid
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.core import ClientData, NonFiniteError
 from fedsim.engine.experiment import build_experiment
-from fedsim.engine.round.loop import RunState
+from fedsim.engine.round.callbacks import Callbacks
+from fedsim.engine.round.features import list_features
 from fedsim.engine.round.pausable_training import drive_run_to_completion
 from fedsim.engine.run.open_backend import create_training_loop
 from fedsim.scenario import Scenario, from_dict
@@ -103,8 +104,12 @@ def train(scenario: Scenario, data: ClientData) -> float:
         emit=lambda _: None,
         csv=MagicMock(),
         signals=get_stop_signals(),
+        write_checkpoint=lambda: None,
+        on_phase=lambda *_: None,
+        check_folder=lambda *_: None,
     )
-    loop.restore(RunState(loop.create_initial_progress(), loop.early_stopping))
+    loop.features = tuple(list_features(loop, (), Callbacks()))
+    loop.restore(loop.create_initial_state())
     try:
         drive_run_to_completion(loop.train(scenario.rounds))
     except NonFiniteError:

@@ -47,7 +47,7 @@ def read_plan(study: Path) -> dict[str, PlanEntry]:
         if not path.is_file():
             return {}
         plan = PLAN_FORMAT.upgrade(json.loads(path.read_bytes()), path)
-        prepared = {}
+        prepared: dict[str, Preparation] = {}
         for method in plan.get("preparations", ()):
             preparation = Preparation(**method["of"] | {"trials": tuple(method["of"]["trials"])})
             prepared |= dict.fromkeys(method["folders"], preparation)

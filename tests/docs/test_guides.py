@@ -102,5 +102,7 @@ def test_readme_comparison_gives_its_table_and_takes_its_method(quick_studies):
     assert fedsim.compare(path, parallel=1).table.test_accuracy.to_dict() == pytest.approx(shown, abs=0.002)
     Path("sam.py").write_text(method)
     Path("s.yaml").write_text(scenario.replace("lr: 0.2", "lr: 0.2, hooks: [./sam.py:Sam]"))
-    plain, sam = (fedsim.compare(file, seeds=1, parallel=1, rounds=2).table.test_loss for file in (path, "s.yaml"))
+    plain, sam = (
+        fedsim.compare(file, seeds=1, parallel=1, rounds=2, tune=False).table.test_loss for file in (path, "s.yaml")
+    )
     assert ((plain - sam).abs() > 0).all()

@@ -12,6 +12,7 @@ import pytest
 import yaml
 
 import fedsim
+from benchmarks.tuning import COMMON, train
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import from_dict, scenario_hash
@@ -250,3 +251,9 @@ def test_sweep_says_if_its_search_selects_on_the_test_set(study, caplog, validat
     space = {"search": "random", "trials": 1, "client.lr": [0.1]}
     fedsim.sweep(study, sweep=space, validation=validation, parallel=1)
     assert ("test set" in caplog.text) == (validation is None)
+
+
+@pytest.mark.slow
+def test_benchmark_trains_as_a_run_does(study):
+    scenario = from_dict(COMMON)
+    assert train(scenario, scenario.load_data()) == fedsim.run(scenario).final["test_accuracy"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from math import ceil
+from textwrap import fill
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -35,11 +36,11 @@ def draw_tuning(searches: Mapping[str, tuple[GridSearchResults, str]]) -> bytes:
         left, bottom = WIDTH * column + 0.85, height - HEIGHT * (row + 1) + 0.55
         axes = figure.add_axes((left / width, bottom / height, (WIDTH - 1) / width, (HEIGHT - 0.95) / height))
         _draw_trials(axes, tuning.rank_trials(label), tuning.metric)
-        heading = escape_control_characters(f"{title}: {tuning.get_verdict(label)}")
+        heading = escape_control_characters(fill(f"{title}: {tuning.get_verdict(label)}", 44, max_lines=2))
         axes.set_title(heading, loc="left", fontsize=9, fontweight="bold", parse_math=False)
     caption = (
         f"Score: {tuning.selection_metric_text}. Darker is better; ×: diverged; framed: chosen.\n"
-        "A cell shows its best trial, as the mean over its seeds. The axes list only the values that were tried."
+        "A cell shows its best trial's mean. A search chooses among the trials to which it gave the most seeds."
     )
     figure.text(0.15 / width, 0.1 / height, caption, fontsize=8, color="#555555", parse_math=False)
     return render_png(figure)
