@@ -41,7 +41,7 @@ class NoiseWrapper:
             reason = reason or self.explain_excess(rule, state, population, Cohort(round, everyone), has_buffers)
         if reason is not None:
             raise ScenarioError(
-                f"strategy: the noise of {self.name} does not protect the clients of {rule.name}, because {reason}; "
+                f"strategy: the noise of {self.name} does not protect clients under this rule, because {reason}; "
                 "wrap fedavg with its default options, or add the noise on the clients with LocalDpMod"
             )
 
