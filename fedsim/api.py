@@ -141,7 +141,7 @@ def run(
         from fedsim.metrics.sinks.console import ConsoleSink
 
         sinks = [ConsoleSink(_create_console())] if verbose else ()
-        return execute_run(
+        result = execute_run(
             scenario,
             out=folder,
             overwrite=overwrite,
@@ -150,6 +150,10 @@ def run(
             fork_server=fork_server,
             note=sinks[0].add_note if sinks else log.info,
         )
+    # The console prints this among its notices.
+    if not verbose and "empty" in result.summary:
+        log.warning("participation: warning: %s", result.summary["empty"])
+    return result
 
 
 def _create_console() -> Console:

@@ -41,6 +41,7 @@ def warned_keys(caplog):
         ),
         ({"client": {"schedule": COSINE}}, "client.schedule"),
         ({"client": {"lr": 0}, "rounds": 1}, "client.lr"),
+        ({"strategy": {"name": "fedavg", "server_lr": 0}, "rounds": 1}, "strategy.server_lr"),
         ({"strategy": {"name": "fedavg", "server_schedule": COSINE}}, "strategy.server_schedule"),
         ({"participation": {"kind": "schedule", "cohorts": [[0]] + [[]] * 11}}, "participation"),
         (
@@ -68,6 +69,11 @@ def test_each_cause_is_reported_once(run, caplog, changes, key):
 def test_ordinary_pauses_are_not_reported(run, caplog, changes):
     assert "unchanged" not in run(**changes).summary
     assert not warned_keys(caplog)
+
+
+def test_a_run_in_which_every_client_fails_warns_in_python_too(run, caplog):
+    assert "empty" in run(rounds=2, faults={"crash": 1.0}, on_client_error="drop").summary
+    assert warned_keys(caplog) == ["participation"]
 
 
 def test_a_step_that_rounds_to_nothing_is_reported(run, caplog):

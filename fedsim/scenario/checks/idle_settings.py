@@ -89,9 +89,11 @@ def find_zero_rate(scenario: Scenario, round: int) -> tuple[Key, str] | None:
         if not client.lr:
             return ("client", "lr"), "raise it"
         return (("client", "lr_decay"), "raise it") if client.schedule is None else (("client", "schedule"), lengthen)
+    section = ("strategy",) if rule is scenario.strategy else ("strategy", "inner")
+    if getattr(rule, "server_lr", None) == 0:
+        return (*section, "server_lr"), "raise it"
     schedule = getattr(rule, "server_schedule", None)
     if schedule is not None and not schedule.get_lr(rule.server_lr, round):
-        section = ("strategy",) if rule is scenario.strategy else ("strategy", "inner")
         return (*section, "server_schedule"), lengthen
     return None
 
