@@ -69,6 +69,14 @@ def test_each_way_to_save_a_mask_gives_its_classes(tmp_path, masks, draw):
     np.testing.assert_array_equal(data.y, masks)
 
 
+@pytest.mark.parametrize(("step", "ignored", "warns"), [(127, 254, True), (127, 2, False), (1, 255, False)])
+def test_ignoring_a_gray_level_that_was_renumbered_warns(tmp_path, caplog, step, ignored, warns):
+    write(tmp_path, step * LABELS)
+    scenario = make(tmp_path, {"clients": 2, "masks": True}, rounds=1, task={"ignore_index": ignored})
+    fedsim.run(scenario, out=tmp_path / "run")
+    assert ("task.ignore_index" in caplog.text) == warns
+
+
 def test_a_binary_jpeg_mask_is_thresholded(tmp_path, caplog):
     masks = np.broadcast_to(np.tri(8, dtype=np.uint8), BINARY.shape)
     write(tmp_path, 255 * masks, path="{role}/{number:03}.jpg")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from fedsim.core import TargetSpec
+from fedsim.data.lazy_masks import LazyMasks
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.targets import Array, list_target_arrays
 
@@ -44,6 +45,17 @@ def explain_doubtful_classes(data: Partitioned) -> str | None:
     if targets.is_regression or targets.has_integer_inputs:
         return None
     return _doubt_class_numbers(_list_values(data), targets)
+
+
+def explain_idle_ignore_index(data: Partitioned, ignored: int | None) -> str | None:
+    """Return a warning if `ignored` matches no pixel of mask files whose values were renumbered, or None."""
+    masks: object = data.y
+    if ignored is None or data.has_masked_targets or not isinstance(masks, LazyMasks):
+        return None
+    if np.array_equal(masks.codes, masks.values):
+        return None
+    reading = f"the masks' values are read as the classes 0 to {data.num_classes - 1}"
+    return f"{ignored} leaves out no pixel, because {reading}; give a class's number, or remove this key"
 
 
 def _list_values(data: Partitioned) -> Array:

@@ -19,7 +19,11 @@ from fedsim.core import ClientData, ScenarioError, TargetSpec
 from fedsim.core.config.saved_scenarios import began_before_format, is_loading_saved_scenario
 from fedsim.core.model_input_fields import find_input_fields
 from fedsim.data import Partitioned
-from fedsim.data.reading.target_doubts import explain_doubtful_classes, explain_doubtful_targets
+from fedsim.data.reading.target_doubts import (
+    explain_doubtful_classes,
+    explain_doubtful_targets,
+    explain_idle_ignore_index,
+)
 from fedsim.data.reading.targets import (
     convert_labels_to_regression_targets,
     map_targets,
@@ -295,6 +299,8 @@ class TaskChoice:
             yield "client.batch_size", f"is 1, so the loss {self.loss.kind} has no examples to compare; raise it"
         if doubt := self._find_doubt():
             yield "task.loss", f"{self.loss.kind} is a guess: {doubt}" if self._given.loss is None else doubt
+        if isinstance(self.data, Partitioned) and (doubt := explain_idle_ignore_index(self.data, task.ignore_index)):
+            yield "task.ignore_index", doubt
         output = self.run_model(self.loss) if self._scorer.reads_masks and task.class_axis is None else None
         if output is not None and len(find_class_axes(output.shape, self.trial_batch[1].shape)) > 1:
             text = f"outputs of shape {tuple(output.shape)} are read with the classes last"
