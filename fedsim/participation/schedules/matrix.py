@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 
 from fedsim.core import EnvironmentInfo, Problem, ScenarioError
-from fedsim.core.client_names import UNKNOWN, ClientIds, parse_whole_number
+from fedsim.core.client_names import UNKNOWN, ClientIds, ClientNames, parse_whole_number
 from fedsim.core.rng import Mask
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
 from fedsim.tabular.formats import TableFormatCandidate, list_table_format_candidates
@@ -143,14 +143,12 @@ def _is_header(first: list[str], below: list[Record], count: int | None) -> bool
     bits = _count_bits(rounds)
     if not first[0] or not bits:
         return True
-    numbers = list(map(parse_whole_number, rounds))
-    if None in numbers or not all(a < b for a, b in pairwise(map(int, filter(None, numbers)))):
+    numbers = [number for number in map(parse_whole_number, rounds) if number is not None]
+    if len(numbers) < len(rounds) or not all(a < b for a, b in pairwise(numbers)):
         return False
     if len(rounds) - bits > 1:
         return True
     # The rounds 0, 1 and 2 look much like a client's row.
-    if len(set(numbers)) < len(numbers):
-        return False
     if count is not None:
         return len(below) == count and numbers[0] in (0, 1)
     return bits < len(rounds) and first[0] != first[1]
@@ -181,7 +179,7 @@ def _find_clients(path: Path, rows: _Rows, world: EnvironmentInfo, ids: ClientId
     if names_columns and UNKNOWN not in names.find_by_name(header):
         raise ReadError(path, "has a column for each client; transpose it, so that each has a row")
     if len(rows.records) != count:
-        hint = "; if its columns are the clients, transpose it" if len(rows.records[0][1]) == count else ""
+        hint = _explain_row_count(rows, names, count)
         raise ReadError(path, f"has rows for {len(rows.records)} clients, but the scenario has {count}{hint}")
     match = names.find_rows(rows.labels, count, ids)
     problems, seen = [], set()
@@ -195,6 +193,19 @@ def _find_clients(path: Path, rows: _Rows, world: EnvironmentInfo, ids: ClientId
     raise_if_file_has_problems(path, problems)
     warn_about_reading(path, match.warning)
     return match.positions
+
+
+def _explain_row_count(rows: _Rows, names: ClientNames, count: int) -> str:
+    """Return the end of an error: a missing or surplus client if the rows have names, or else a hint."""
+    labels = rows.labels or []
+    positions = names.find_by_name(labels)
+    if not any(position != UNKNOWN for position in positions):
+        return "; if its columns are the clients, transpose it" if len(rows.records[0][1]) == count else ""
+    missing = sorted(set(range(count)) - set(positions))
+    if missing and names.names:
+        return f"; add a row for {names.names[missing[0]]!r}"
+    row = next(row for row, position in enumerate(positions) if position == UNKNOWN or position in positions[:row])
+    return f"; remove {labels[row]!r} in line {rows.records[row][0]}"
 
 
 def read_matrix_as_in_0_5(path: Path) -> Mask:
