@@ -223,6 +223,8 @@ class Gossip(TracksExplicitKeys, PeerRule):
         try:
             return self.topology.get_graph(world, round, allow_disconnected=self.allow_disconnected)
         except ScenarioError as error:
+            # A faulty file fails again here, without the advice that only suits a disconnected graph.
+            self.topology.get_graph(world, round, allow_disconnected=True)
             raise ScenarioError(f"strategy.topology: {error}, or set `allow_disconnected: true`") from error
 
     def start(self, world: EnvironmentInfo) -> GossipState:

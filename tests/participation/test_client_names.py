@@ -164,3 +164,12 @@ def test_a_stored_run_keeps_its_matrix(tmp_path):
     with loading_saved_scenario(first_format=4):
         assert build_experiment(scenario).process.cohort(1).tolist() == [0, 2]
     assert describe_numerical_fixes(scenario, 4)
+
+
+def test_a_misspelled_name_in_an_edge_list_is_not_blamed_on_connectivity(tmp_path):
+    data = write_data(tmp_path, "table", ["Cork", "Oslo", "Zug"], np.random.default_rng(0))
+    write(tmp_path / "edges.csv", ["from", "to"], [["Cork", "Oslo"], ["Olso", "Zug"]])
+    strategy = {"name": "gossip", "topology": {"kind": "edges", "path": "edges.csv"}}
+    with pytest.raises(ScenarioError, match=r"edges\.csv:3:") as raised:
+        build_experiment(load(tmp_path, data=data, strategy=strategy))
+    assert "allow_disconnected" not in str(raised.value)
