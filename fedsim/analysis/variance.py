@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -88,7 +88,7 @@ def describe_rounds(curves: Iterable[Series]) -> str:
     return f"mean over rounds {min(first for first, _ in ends)} to {max(last for _, last in ends)}"
 
 
-def explain_estimates(summaries: Mapping[str, Sequence[Any]]) -> list[str]:
+def explain_estimates(summaries: Mapping[str, Iterable[Any]]) -> list[str]:
     """Return one line for each reason why methods have no estimate, and for each assumption that may not hold."""
     labels: dict[str, dict[str, None]] = {}
     for label, runs in summaries.items():

@@ -37,7 +37,9 @@ def test_transfers_of_the_mlp_are_small_and_do_not_grow_with_the_cohort(strategy
     source = workload.scenario(path, 2, {"kind": "serial", "nodes": 4}) | {"strategy": {"name": strategy}}
     hundred, twenty = (last_round(source, participation__size=size, evaluate__every=1) for size in (100, 20))
     assert hundred["down_bytes"] <= 20 * MB
-    assert hundred["down_bytes"] - twenty["down_bytes"] <= 80 * 16  # Each client reports a loss and a norm.
+    # Each client reports a loss, a norm, and the inner products for the sampling variance.
+    scalars = 5 if strategy == "fedstale" else 3
+    assert hundred["down_bytes"] - twenty["down_bytes"] <= 80 * 8 * scalars
     model_bytes = 4 * (785 * 200 + 201 * 10)
     vectors = 2 if strategy == "scaffold" else 1
     assert vectors * model_bytes <= hundred["up_bytes"] <= (vectors + 0.1) * model_bytes
