@@ -60,6 +60,7 @@ class _CustomModelAcceptingKwargs(_PluginModel):
     # values to the constructor.
     lora: Lora | None = field(default=None, metadata={"internal": True})
     save: Literal["all", "trainable"] = field(default="all", metadata={"internal": True})
+    logits: int | str | None = field(default=None, metadata={"internal": True})
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:

@@ -16,7 +16,7 @@ from fedsim.data.npz import Npz
 from fedsim.data.partitions.indices import find_indices
 from fedsim.data.plugin import CustomData
 from fedsim.participation.devices import build_process_and_clock
-from fedsim.scenario.checks.consistency import names_client_file
+from fedsim.scenario.checks.consistency import list_client_files
 from fedsim.scenario.scenario import Scenario
 from fedsim.strategies.gossip import Gossip
 from fedsim.tabular.skipped_rows import trying_reading
@@ -27,7 +27,7 @@ _COMPARED_ROUNDS = 10_000
 def misread_client_files(scenario: Scenario) -> bool:
     """Return whether a matrix, a trace, a device file or a graph went to other clients or rounds."""
     sections = scenario.participation, scenario.devices, scenario.strategy
-    return names_client_file(sections, scenario.folder) and _reads_differently(scenario, _read_client_files)
+    return bool(list_client_files(sections, scenario.folder)) and _reads_differently(scenario, _read_client_files)
 
 
 def misread_split_file(scenario: Scenario) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from functools import lru_cache, partial
 from math import isfinite
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -102,10 +103,11 @@ def run_section_validation_method(
     yield from (((section, *filter(None, key.split("."))), message) for key, message in problems)
 
 
-def names_client_file(sections: Iterable[Any], folder: str) -> bool:
-    """Return whether one of the sections reads a file that refers to clients."""
+def list_client_files(sections: Iterable[Any], folder: str) -> list[Path]:
+    """Return the files of these sections that refer to clients."""
     configs = (config for section in sections for _, config in walk_configs(section, ()))
-    return any(hasattr(config, "client_ids") and any(iterate_input_files(config, folder)) for config in configs)
+    reading = (config for config in configs if hasattr(config, "client_ids"))
+    return [file.path for config in reading for file in iterate_input_files(config, folder)]
 
 
 def predict_environment(
@@ -116,7 +118,9 @@ def predict_environment(
     if count is None:
         return None
     names = predict_client_names(data, count)
-    if names is None and names_client_file(sections, folder):
+    files = list_client_files(sections, folder) if names is None else []
+    # A missing file can be reported without the names.
+    if files and all(file.exists() for file in files):
         return None
     return EnvironmentInfo(seed, count, folder=folder, client_names=names or ClientNames.create())
 
