@@ -80,7 +80,8 @@ class MethodSearch:
         """Return the scenarios of a point, or raise ScenarioError."""
         if point not in self._candidates:
             values = self.name_values(point)
-            tried = override(self._scenario, [*values.items(), *self._trial.items()])
+            # The values come last, so that a whole section under `trials` cannot replace them.
+            tried = override(self._scenario, [*self._trial.items(), *values.items()])
             name = f"{self._scenario.name}, {format_settings(values)}"[:200]
             tried = replace(tried, name=name, stop=remove_early_stopping_target(tried.stop))
             self._candidates[point] = TuningCandidate(self.label, values, tried, self._scenario)
@@ -209,6 +210,7 @@ def build_tuning_grid(
     """
     grids, skip_reasons = _choose_grids(request, scenarios, explicit_keys)
     _check_number_of_runs(request, grids)
+    _reject_tuned_trial_keys(request, grids)
     first = next(iter(scenarios.values()))
     if any(scenario.validation != first.validation for scenario in scenarios.values()):
         raise ScenarioError(
@@ -267,6 +269,16 @@ def _reject_duplicates(request: HyperparameterTuningOptions, key: str, values: t
     if repeated and request.budget is not None:
         raise ScenarioError(f"{request.name_option(key)}: {format_value(repeated[0])} is listed twice; remove one")
     return tuple(value for index, value in enumerate(values) if value not in values[:index])
+
+
+def _reject_tuned_trial_keys(request: HyperparameterTuningOptions, grids: Mapping[str, CandidateValues]) -> None:
+    tuned = {replace_key_aliases(key) for grid in grids.values() for key in grid}
+    for key in request.trial_overrides:
+        if replace_key_aliases(key) in tuned:
+            raise ScenarioError(
+                f"{request.name_option()}: {key} is tuned, so `trials` cannot set it; list its values under `grid`, "
+                "or fix it in the entries of `compare`"
+            )
 
 
 def _check_number_of_runs(request: HyperparameterTuningOptions, grids: Mapping[str, CandidateValues]) -> None:
