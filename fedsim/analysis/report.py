@@ -10,7 +10,7 @@ import base64
 import io
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from html import escape
 from typing import Any, Literal
@@ -27,6 +27,7 @@ from fedsim.analysis.pictures.canvas import DPI, create_figure, render_png
 from fedsim.analysis.pictures.client_clusters import draw_client_clusters, read_cluster_assignments
 from fedsim.analysis.pictures.client_graph import draw_client_graphs
 from fedsim.analysis.pictures.heat_maps import draw_participation_heat_maps
+from fedsim.analysis.preparation import Preparations
 from fedsim.analysis.results import Results, reduce_curve
 from fedsim.analysis.run_grouping import (
     IGNORED_SECTIONS,
@@ -179,7 +180,20 @@ class Report:
                 curves.tabulate_at_equal_budget(next(iter(results.groups)))
                 for curves in self.curves_by_time_and_updates
             ),
+            *self._build_tuning_tables(),
         ]
+
+    def _build_tuning_tables(self) -> list[TextTable]:
+        """Say how the methods were tuned, if a comparison planned their runs."""
+        methods = {}
+        for label, runs in self.results.groups.items():
+            for run in sorted(runs, key=lambda run: run.row.started):
+                if run.entry and run.entry.preparation:
+                    methods[label, ""] = run.entry.preparation
+        prepared = Preparations(methods)
+        if prepared.table is not None:
+            return [replace(prepared.table, notes=tuple(prepared.notes))]
+        return [TextTable("Tuning", ("",), tuple((note,) for note in prepared.notes))] if prepared.notes else []
 
     def _build_metric_table(self, metric: str, title: str) -> TextTable:
         results, rows = self.results, []

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.tables import (
+    MEAN_HEADING,
     TextTable,
     build_final_values_caption,
     format_hyperparameter_value,
@@ -171,7 +172,7 @@ class GridSearchResults:
             (
                 point.label,
                 *(format_hyperparameter_value(point.values[key]) if key in point.values else "" for key in keys),
-                format_mean_with_interval(compute_t_confidence_interval(list(point.results)))
+                format_mean_with_interval(compute_t_confidence_interval(list(point.results)), self.metric)
                 if point.has_score
                 else "–",
                 self.describe_candidate_selection(point),
@@ -183,7 +184,7 @@ class GridSearchResults:
         end, seeds = build_final_values_caption(self.last, self.num_averaged), ", ".join(map(str, self.seeds))
         direction = describe_if_higher_or_lower_is_better(self.metric)
         title = f"tuning: {self.selection_metric_text} ({end}{direction}; seeds {seeds})"
-        return TextTable(title, ("", *keys, "mean ± 95 %", ""), tuple(rows))
+        return TextTable(title, ("", *keys, MEAN_HEADING, ""), tuple(rows))
 
     @property
     def frame(self) -> pd.DataFrame:

@@ -76,6 +76,23 @@ def test_untuned_table_gives_the_line_to_add(untuned, view):
     assert "told" in find_told(untuned[view])
 
 
+def test_report_says_how_the_methods_were_tuned(tuned, tmp_path):
+    compare(tmp_path)
+    pages = []
+    for folder in (tuned[0], tmp_path):
+        assert main(["report", str(folder / "out"), f"--out={tmp_path / 'report.html'}"]) == 0
+        pages.append((tmp_path / "report.html").read_text())
+    assert [page.count("budget spent, at the edge of client.lr") for page in pages] == [2, 0]
+    assert [page.count("tune: {budget: 24}") for page in pages] == [0, 1]
+    assert all("told &amp; &lt;b&gt;" in find_told(page) for page in pages)
+
+
+def test_trials_have_the_digits_and_the_heading_of_other_tables():
+    trial = TuningCandidateResult("a", {"client.lr": 0.1}, (0.0739,))
+    table = GridSearchResults("test_accuracy", 0.2, {"client.lr": (0.1,)}, (1,), (trial,)).as_table()
+    assert (table.header[2], table.rows[0][2]) == ("mean ± 95 % CI", "0.074")
+
+
 def test_page_has_the_picture_and_keeps_names_as_text(tuned):
     assert imread(tuned[0] / "out/tuning.png").std() > 0
     assert "data:image/png" in tuned[1]["comparison.html"]
