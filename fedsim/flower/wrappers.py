@@ -83,9 +83,10 @@ def find_callers() -> Callers:
     """Read the call stack of `configure_train`, because Flower tells a wrapped strategy nothing."""
     noise = None
     frame = inspect.currentframe()
+    start = inspect.unwrap(Strategy.start).__code__  # `fedsim flower-app` wraps it.
     while frame is not None:
-        if frame.f_code is Strategy.start.__code__:
-            return Callers(noise, frame.f_locals["timeout"])
+        if frame.f_code is start:
+            return Callers(noise, frame.f_locals.get("timeout"))
         caller = frame.f_locals.get("self") if frame.f_code.co_name == "configure_train" else None
         is_wrapper = isinstance(caller, DifferentialPrivacyFixedClippingBase | DifferentialPrivacyAdaptiveBase)
         if caller is not None and is_wrapper and noise is None and caller.noise_multiplier > 0:

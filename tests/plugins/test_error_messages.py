@@ -184,7 +184,7 @@ MISTAKES = {
         r"data.dataset: ./data.py:load: .*/data.py:4: must return arrays by name .*got ndarray",
     ),
     "forward raises": ("net.py", "torch.relu", "torch.reluu", 3, r"./net.py:Net: .*/net.py:16: AttributeError"),
-    "no tensor": ("net.py", "return self.two", "return 1, self.two", 2, r"/net.py:15\) returns tuple from its forward"),
+    "no tensor": ("net.py", "return self.two", "return 1 or self.two", 2, r"/net.py:15\) returns int from its forward"),
     "answers NaN": (
         "net.py",
         "return self.two",

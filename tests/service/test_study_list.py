@@ -91,12 +91,13 @@ def test_selected_groups_are_drawn_and_compared(site, page, shoot):
     rows = page.locator("tr[data-group]")
     expect(rows).to_have_count(16)
     expect(rows.first.locator(".metric").first).to_have_text("75.5 ± 0.7 (2 of 3)")
-    assert rows.first.bounding_box()["height"] < 40
     for index in (2, 3):
         rows.nth(index).get_by_role("checkbox").check()
     for title in ("Convergence", "Variance"):
         expect(page.locator(f"section[aria-label='{title}'] .scatterlayer .trace")).to_have_count(4)
     expect(page.locator(".heatmaplayer image")).to_have_count(1)
+    # The table is drawn again when the curves' colors arrive, which is before the charts.
+    assert rows.first.bounding_box()["height"] < 40
     assert page.locator("main img").count() == 0
     shoot("study")
     page.get_by_role("button", name="Compare 6 runs").click()
