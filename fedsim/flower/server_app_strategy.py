@@ -22,7 +22,7 @@ from flwr.serverapp.strategy import FedAvg, Result
 
 from fedsim.backends.grid import FIRST_NODE_ID, FlowerGridWithFixedNodes
 from fedsim.core import Cohort, Failure, Population, Rule, ScenarioError
-from fedsim.core.contracts import Ids
+from fedsim.core.contracts import Ids, Parameters
 from fedsim.flower.deployment import Deployment, Saving, lock_folder
 from fedsim.flower.exchange import Exchange, compute_ttl
 from fedsim.flower.flat_model import FlatModel
@@ -188,7 +188,7 @@ class ServerAppStrategy(RuleStrategy):
             variance = plan_estimate(self.rule, nobody.server.params.copy(), population, participation, nobody)
         if isinstance(variance, EstimateSamplingVariance):
             self.steps = (*self.steps, variance)
-        self.initialize_state(self._state.params)
+        self._start_from(self._state.params)
         return variance
 
     def _save_round(self, round: int, metrics: MetricRecord | None) -> None:
@@ -209,7 +209,10 @@ class ServerAppStrategy(RuleStrategy):
         self._outcome = None
         self._has_trained = False
         self._used_groups = set()
-        params = self._model.adopt(arrays)
+        self._start_from(self._model.adopt(arrays))
+
+    def _start_from(self, params: Parameters) -> None:
+        """Set the state before round 1. The rule starts from float32, but the model keeps its precision."""
         with np.errstate(over="ignore"):
             rounded = params.astype(np.float32, copy=False)
         self.state = replace(self.initialize_state(rounded), params=params)

@@ -81,7 +81,7 @@ def test_a_target_is_not_counted_as_missed():
 def test_a_comparison_keeps_its_columns_and_tuning_warns(caplog):
     result = fedsim.compare("s.yaml", ["fedavg"], seeds=1, parallel=1, tune={"client.lr": [0.1, 0.2]}, tune_seeds=1)
     assert result.table.test_accuracy.isna().all()
-    assert [panel.metric for panel in result.panels] == ["update_variance"]
+    assert [panel.metric for panel in result.panels] == ["sampling_variance", "objective_tv"]
     assert "--tune-metric" in caplog.text
 
 

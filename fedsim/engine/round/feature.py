@@ -7,12 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from fedsim.backends.grid import RoundWork
 from fedsim.core import Failure
 from fedsim.core.state_serialization import SAVED_AS
-from fedsim.participation.simulator import RoundAttendance
+
+# `fedsim.run` imports the callbacks before its fork server starts, which must precede PyTorch.
+if TYPE_CHECKING:
+    from fedsim.backends.grid import RoundWork
+    from fedsim.participation.simulator import RoundAttendance
 
 ProgressT = TypeVar("ProgressT")
 
