@@ -74,7 +74,9 @@ def published(name: str, server: str, monkeypatch: pytest.MonkeyPatch) -> Source
         if name == "emnist":
             content = wheel({place: idx_file(place) for place in one.members.values()})
         elif name in ("svhn", "tiny-imagenet"):
-            (write_svhn if name == "svhn" else write_tiny_imagenet)(Path("served"))
+            # A .mat file holds the time, so writing it again could change its checksum.
+            if not Path("served", one.name).exists():
+                (write_svhn if name == "svhn" else write_tiny_imagenet)(Path("served"))
             content = Path("served", one.name).read_bytes()
         elif one.members:
             content = tar(dict.fromkeys(one.members.values(), bytes(3073 if name == "cifar10" else 3074) * 6))

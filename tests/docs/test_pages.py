@@ -143,7 +143,7 @@ def test_example_metric_gets_a_column_in_rounds_csv(tmp_path: Path, monkeypatch:
         fedsim.run(scenario, out=tmp_path / "run")
     registry.load_builtin_metrics()
     header, row = (tmp_path / "run" / "rounds.csv").read_text().splitlines()
-    assert (header.split(",")[-1], row.split(",")[-1]) == ("reply_rate", "1.0")
+    assert dict(zip(header.split(","), row.split(","), strict=True))["reply_rate"] == "1.0"
 
 
 @pytest.mark.slow
