@@ -4,23 +4,25 @@ from __future__ import annotations
 
 from concurrent.futures import Executor
 from time import perf_counter
-from typing import TYPE_CHECKING
 
 from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import EvaluationOnWorkers
 from fedsim.engine.experiment.personal_evaluation import PersonalEvaluation
-from fedsim.engine.round.loop import Evaluation, PendingEvaluation
+from fedsim.engine.round.loop import AnyRoundLoop, Evaluation, PendingEvaluation
+from fedsim.engine.round.plugin_metrics import PluginMetrics
 from fedsim.metrics.events import Notice
-
-if TYPE_CHECKING:
-    from fedsim.engine.round.server_loop import ServerLoop
+from fedsim.server.base import ServerStrategy
 
 
 class ServerEvaluation:
     """Starts the evaluations of a run. `executor` is a thread that evaluates while the next round trains."""
 
-    def __init__(self, loop: ServerLoop, executor: Executor | None) -> None:
+    def __init__(
+        self, loop: AnyRoundLoop, strategy: ServerStrategy, metrics: PluginMetrics, executor: Executor | None
+    ) -> None:
         self._loop = loop
+        self._strategy = strategy
+        self._metrics = metrics
         self._executor = executor
         self._hosts = EvaluationOnWorkers(loop.experiment, loop.grid)
         self._personal = PersonalEvaluation(loop.experiment, loop.grid)
@@ -29,7 +31,7 @@ class ServerEvaluation:
     def begin(self, round: int, for_summary: dict[str, float]) -> PendingEvaluation:
         loop, experiment, progress = self._loop, self._loop.experiment, self._loop.progress
         # The models are taken now, because the next round changes the state while the thread evaluates.
-        shared_models = loop.strategy.list_models(progress.server)
+        shared_models = self._strategy.list_models(progress.server)
         models = [(experiment.trainer.build_full_model(params), members) for params, members in shared_models]
         evaluator, per_client = experiment.evaluator, experiment.client_evaluation
         is_between = 0 < round < experiment.scenario.rounds
@@ -45,7 +47,7 @@ class ServerEvaluation:
         began = perf_counter()
         from_nodes = self._personal.collect_scores(shared_models, round, progress.server)
         server = experiment.create_server_context(round, progress.server.params)
-        from_hooks = loop.plugin_metrics.run_hooks(experiment.evaluation_hooks, server, experiment.data.test)
+        from_hooks = self._metrics.run_hooks(experiment.evaluation_hooks, server, experiment.data.test)
         earlier_s = perf_counter() - began
 
         def evaluate() -> Evaluation:

@@ -116,4 +116,4 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
 
     @cached_property
     def _evaluation(self) -> ServerEvaluation:
-        return ServerEvaluation(self, self.evaluation_executor)
+        return ServerEvaluation(self, self.strategy, self.plugin_metrics, self.evaluation_executor)
