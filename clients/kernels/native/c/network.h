@@ -146,6 +146,7 @@ typedef void Entry(Call *call);
 EXPORT Entry fedsim_forward, fedsim_backward, fedsim_differentiate, fedsim_descend, fedsim_train;
 EXPORT Index fedsim_scratch_size(const Call *call);
 EXPORT int fedsim_is_supported(void);
+EXPORT int fedsim_is_portable(void);
 EXPORT void fedsim_update_moments(const Adam *adam);
 EXPORT void fedsim_take_adam_step(const Adam *adam);
 EXPORT double fedsim_sum_squares(const float *x, Index count);
