@@ -8,7 +8,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 from fedsim.clients.training_timeout import ClientTimeoutError
 from fedsim.core import Examples
-from fedsim.data.lazy import ExampleError, ExampleReader
+from fedsim.data.example_reader import ExampleReader
+from fedsim.data.lazy import ExampleError
 from fedsim.plugins.randomness import holds_random_generator_lock
 
 PREFETCH_STEPS = 2

@@ -35,9 +35,9 @@ from fedsim.analysis.paired_statistics import (
 from fedsim.analysis.per_client import (
     note_training_examples,
 )
-from fedsim.analysis.preparation import list_preparations
+from fedsim.analysis.preparation import Preparation, Preparations
 from fedsim.analysis.results import Results
-from fedsim.analysis.run_result import RunResult
+from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.run_set import RunSet
 from fedsim.analysis.run_sources import describe_run
 from fedsim.analysis.tables import (
@@ -671,3 +671,13 @@ def render_comparison_html(comparison: Comparison) -> str:
     return make_html_scrollable(
         escape_control_characters(title + body + "".join(f"<p>{escape(line)}</p>" for line in failures))
     )
+
+
+def list_preparations(comparisons: Mapping[str, Comparison]) -> Preparations:
+    """Return how each method was prepared, given the comparisons by setting. Methods that did not run are left out."""
+    methods = {}
+    for setting, comparison in comparisons.items():
+        for label, strategy in comparison.strategies.items():
+            if any(entry.label == label and entry.outcome.status != NOT_RUN for entry in comparison.entries):
+                methods[label, setting] = Preparation.of(label, strategy, comparison.tuning)
+    return Preparations(methods)

@@ -13,11 +13,11 @@ from fedsim.analysis.comparison import (
     Comparison,
     build_comparison_tables,
     build_failed_or_empty_runs_table,
+    list_preparations,
 )
 from fedsim.analysis.figures import name_methods, render_panels_png
 from fedsim.analysis.page.page import HtmlReportSection, page
 from fedsim.analysis.pictures.tuning import PICTURE_FILE, draw_tuning
-from fedsim.analysis.preparation import list_preparations
 from fedsim.analysis.tuning import TUNING_FILE as TUNING
 from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.metrics.event_json import to_json_types

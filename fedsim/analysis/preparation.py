@@ -4,14 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from fedsim.analysis.run_result import NOT_RUN
 from fedsim.analysis.tables import TextTable, choose_digits
 from fedsim.analysis.tuning import BUDGET_SPENT, GridSearchResults, TuningCandidateResult
-
-if TYPE_CHECKING:
-    from fedsim.analysis.comparison import Comparison
 
 NOT_TUNED = "Not tuned. For a fair comparison, add `tune: {budget: 24}` to the scenario."
 
@@ -96,16 +92,6 @@ class Preparations:
         rows = zip(table.rows, self.methods.values(), strict=True)
         methods = [{"cells": cells, "trials": one.trials} for cells, one in rows]
         return {"title": table.title, "header": table.header, "methods": methods}
-
-
-def list_preparations(comparisons: Mapping[str, Comparison]) -> Preparations:
-    """Return how each method was prepared, given the comparisons by setting. Methods that did not run are left out."""
-    methods = {}
-    for setting, comparison in comparisons.items():
-        for label, strategy in comparison.strategies.items():
-            if any(entry.label == label and entry.outcome.status != NOT_RUN for entry in comparison.entries):
-                methods[label, setting] = Preparation.of(label, strategy, comparison.tuning)
-    return Preparations(methods)
 
 
 def _join(method: str, setting: str) -> str:

@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import ClientData, Examples
-from fedsim.data.lazy import Array, ExampleReader, LazyData
+from fedsim.data.example_reader import ExampleReader
+from fedsim.data.lazy import Array, LazyData
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.seeded_client_data import SeededClientData
 from fedsim.plugins.randomness import get_random_generator_states, seed_global_random_generators

@@ -12,16 +12,16 @@ Each read has a key that seeds its random transforms:
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, fields, replace
 from math import prod
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError, rng
 from fedsim.core.config.saved_scenarios import began_before_format
+from fedsim.data.example_reader import ExampleReader
 from fedsim.data.feature_shift import FeatureShift
 from fedsim.data.lazy_masks import LazyMasks
 from fedsim.data.partitioned import Partitioned
@@ -37,30 +37,6 @@ MAX_NORMALIZATION_EXAMPLES = 1024
 
 class ExampleError(ScenarioError):
     """A lazily loaded example cannot be read. This stops the run, instead of counting as a client failure."""
-
-
-class ExampleReader(Protocol):
-    """The interface for reading one example at a time from disk. Readers are pickled and sent to the workers."""
-
-    @property
-    def uses_global_generators(self) -> bool:
-        """Whether reading runs user code that may use the global random generators of Python, NumPy or PyTorch."""
-
-    @property
-    def augments(self) -> bool:
-        """Whether the reader itself transforms training examples at random."""
-
-    def batch_reading_context(self) -> AbstractContextManager[Any]:
-        """Return a context manager that is entered while the examples of one batch are read from disk.
-
-        A reader can use it to save and restore the global random generators once per batch.
-        """
-
-    def read(self, row: int, key: int, *, training: bool) -> Array:
-        """Return the features of example number `row`, or raise `ExampleError`. `key` seeds any random transforms."""
-
-    def describe_example_location(self, row: int) -> str:
-        """Return text that tells the user which example failed, such as `data.path` and an image's file name."""
 
 
 @dataclass(frozen=True, eq=False)

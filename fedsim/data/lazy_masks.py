@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.data.example_reader import ExampleReader
 from fedsim.data.feature_shift import rotate
 from fedsim.data.partitions.assignment import Ints
-
-if TYPE_CHECKING:
-    from fedsim.data.lazy import ExampleReader
 
 Array = npt.NDArray[Any]
 

@@ -20,7 +20,8 @@ from fedsim.core import ClientData, ScenarioError
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
-from fedsim.data.lazy import ExampleReader, attach_lazy_example_reader
+from fedsim.data.example_reader import ExampleReader
+from fedsim.data.lazy import attach_lazy_example_reader
 from fedsim.data.lazy_datasets import prepare_datasets_for_lazy_loading
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets, split_client_test_sets
 from fedsim.data.partitions import IID, AnyPartition

@@ -10,11 +10,11 @@ from typing import Any
 from fedsim.analysis import paper_figure
 from fedsim.analysis.cards.result import PaperReproductionResult
 from fedsim.analysis.cards.summary import format_as_latex
+from fedsim.analysis.comparison import list_preparations
 from fedsim.analysis.comparison_files import write_tuning_report
 from fedsim.analysis.figures import render_panels_png
 from fedsim.analysis.page.page import HtmlReportSection, page
 from fedsim.analysis.paper_table import escape_latex
-from fedsim.analysis.preparation import list_preparations
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write

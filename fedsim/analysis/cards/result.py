@@ -22,10 +22,14 @@ from fedsim.analysis.cards.summary import (
     read_rounds_to_target,
     read_values,
 )
-from fedsim.analysis.comparison import Comparison, build_comparison_tables, list_time_and_update_count_tables
+from fedsim.analysis.comparison import (
+    Comparison,
+    build_comparison_tables,
+    list_preparations,
+    list_time_and_update_count_tables,
+)
 from fedsim.analysis.figures import AxisOptions, ForestPlot, MetricSubplot
 from fedsim.analysis.paired_statistics import compute_t_confidence_interval
-from fedsim.analysis.preparation import list_preparations
 from fedsim.analysis.run_result import NOT_RUN
 from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval
 from fedsim.metrics.registry import get_display_name

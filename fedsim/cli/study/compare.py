@@ -144,12 +144,11 @@ def compare(
     ):
         forking.start_fork_server()  # The fork server starts up while this process imports the remaining modules.
 
-    from fedsim.analysis.comparison import build_comparison_tables
+    from fedsim.analysis.comparison import build_comparison_tables, list_preparations
     from fedsim.analysis.comparison_files import CSV_FILE, HTML_FILE, JSON_FILE, PDF_FILE, PNG_FILE
     from fedsim.analysis.comparison_grid import ComparisonGrid
     from fedsim.analysis.paper_table import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
     from fedsim.analysis.pictures.tuning import PICTURE_FILE
-    from fedsim.analysis.preparation import list_preparations
     from fedsim.analysis.tuning import TUNING_FILE as TUNING
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target_metric_value

@@ -80,7 +80,7 @@ def reproduce(
             "name the paper experiment (card) to reproduce; `fedsim reproduce --list` shows the choices"
         )
     from fedsim.analysis.cards.files import HTML_FILE, JSON_FILE, PNG_FILE, SVG_FILE, TEX_FILE
-    from fedsim.analysis.preparation import list_preparations
+    from fedsim.analysis.comparison import list_preparations
     from fedsim.cli.study.compare import print_failed_or_empty_runs
     from fedsim.study.reproduce import load_paper_reproduction_card
     from fedsim.study.reproduce import reproduce as run

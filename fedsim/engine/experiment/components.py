@@ -62,9 +62,10 @@ from fedsim.engine.experiment import uplink_compression as compression
 from fedsim.engine.experiment.async_arrival_schedule import build_arrival_schedule
 from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_client_evaluation
 from fedsim.engine.experiment.message_sizes import build_message_account
-from fedsim.engine.experiment.sampling_variance import plan_sampling_variance
 from fedsim.engine.experiment.task_choice import TaskChoice
 from fedsim.metrics import Fact
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.registry import is_built_in_metric
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.factors import AdapterLayout
 from fedsim.participation.attackers import add_attackers
@@ -77,6 +78,7 @@ from fedsim.participation.selector import Selection, get_adaptive_selector
 from fedsim.participation.simulator import ParticipationSimulator, count_local_steps
 from fedsim.pipeline.hook_list import HookList
 from fedsim.plugins.extension_point import is_users
+from fedsim.privacy.config import ClientSidePrivacy
 from fedsim.privacy.ledger import Ledger
 from fedsim.scenario import Scenario
 from fedsim.scenario.client_hooks import check_created_hooks, list_all_hooks, list_client_hooks
@@ -88,10 +90,11 @@ from fedsim.server.client_clusters import ClusteredFLStrategy
 from fedsim.server.domain_scores import ReportDomains
 from fedsim.server.flower_builtin import FlowerBuiltinStrategy
 from fedsim.server.gossip import GossipStrategy
+from fedsim.server.held_out_clients import renumber_options
 from fedsim.server.lora import LoraServer
 from fedsim.server.model import ServerModel
 from fedsim.server.probe import BiasVarianceProbe
-from fedsim.server.sampling_variance import EstimateSamplingVariance
+from fedsim.server.sampling_variance import EstimateSamplingVariance, plan_estimate
 from fedsim.server.steps import AggregationStep
 from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.gossip import Gossip
@@ -563,7 +566,27 @@ class Experiment:
     @cached_property
     def sampling_variance(self) -> EstimateSamplingVariance | str | None:
         """The step that estimates this metric, the reason why none does, or None if the run has no such metric."""
-        return plan_sampling_variance(self)
+        scenario, adapters = self.scenario, self.lora_adapters
+        if self.began_before_release_0_6 or not is_built_in_metric(SAMPLING_VARIANCE):
+            return None
+        if self.gossip_settings is not None:
+            return "gossip has no server update; see the consensus distance"
+        if not scenario.evaluate.update_variance:
+            return "`evaluate.update_variance` is false"
+        if isinstance(scenario.strategy, StockFlowerStrategy):
+            return "a strategy of Flower does not reveal its weights"
+        if isinstance(scenario.strategy, ClusteredStrategy):
+            return "each cluster has an update of its own"
+        if scenario.buffered_server is not None:
+            return "a buffered server mixes updates of different models; use `probe`"
+        if adapters is not None and adapters.layer_names:
+            return "a LoRA model is not linear in its factors; use `probe`"
+        params, population, cohort = self.prepare_trial_round()
+        rule = renumber_options(self.rule, population)
+        step = plan_estimate(rule, params, population, scenario.participation, cohort)
+        if isinstance(step, str) or not isinstance(scenario.effective_privacy, ClientSidePrivacy):
+            return step
+        return replace(step, assumption=f"{step.assumption}; the noise that clients add is part of their updates")
 
     def create_server_strategy(self, environment: ParticipationSimulator) -> ServerStrategy:
         """Create the server's strategy object, which runs a fedsim rule, clustered FL or a built-in Flower strategy."""
