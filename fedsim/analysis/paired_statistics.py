@@ -11,7 +11,7 @@ A non-finite value marks a run that failed or diverged, and is ignored. `count` 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import ceil, comb, isnan, nan, sqrt
 
@@ -149,6 +149,8 @@ class Paired:
 
     values: Mapping[str, Mapping[int, float]]
     baseline: str
+    level: float = field(default=CONFIDENCE_LEVEL, kw_only=True)
+    """The confidence of the differences' intervals."""
 
     @cached_property
     def intervals(self) -> dict[str, ConfidenceInterval]:
@@ -172,7 +174,7 @@ class Paired:
 
     def _subtract_baseline(self, label: str, seeds: Sequence[int]) -> PairedDifference:
         own, baseline = ([self.values[name][seed] for seed in seeds] for name in (label, self.baseline))
-        return paired_difference(own, baseline)
+        return paired_difference(own, baseline, self.level)
 
 
 @dataclass(frozen=True)
@@ -183,7 +185,7 @@ class PairedRounds(Paired):
 
     def _subtract_baseline(self, label: str, seeds: Sequence[int]) -> PairedDifference:
         own, baseline = ([self.reached[name][seed] for seed in seeds] for name in (label, self.baseline))
-        return compute_extra_rounds_to_target(own, baseline)
+        return compute_extra_rounds_to_target(own, baseline, level=self.level)
 
 
 @dataclass(frozen=True)
@@ -227,7 +229,10 @@ def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, hi
 
 
 def compute_extra_rounds_to_target(
-    runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget], times: float = 1.0
+    runs: Sequence[RoundsToTarget],
+    baseline: Sequence[RoundsToTarget],
+    times: float = 1.0,
+    level: float = CONFIDENCE_LEVEL,
 ) -> PairedDifference:
     """Return how many more rounds a strategy needs than a baseline to reach a target metric value, paired by seed.
 
@@ -249,8 +254,8 @@ def compute_extra_rounds_to_target(
     observed = paired_difference(rounds, baseline_rounds)
     # A run may have reached the target in any round between two evaluations. The interval covers both extremes, and the
     # p-value assumes the rounds that make the two strategies most similar.
-    lowest = paired_difference([run.earliest_round_reaching_target for run in runs], baseline_rounds)
-    highest = paired_difference(rounds, [times * run.earliest_round_reaching_target for run in baseline])
+    lowest = paired_difference([run.earliest_round_reaching_target for run in runs], baseline_rounds, level)
+    highest = paired_difference(rounds, [times * run.earliest_round_reaching_target for run in baseline], level)
     may_be_zero = observed.count > 1 and lowest.mean <= 0 <= highest.mean
     p_value = 1.0 if may_be_zero else (lowest if lowest.mean > 0 else highest).p_value
     return replace(observed, low=lowest.low, high=highest.high, p_value=p_value)

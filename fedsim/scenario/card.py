@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from annotated_types import Ge, Gt, MinLen
 
@@ -127,6 +127,9 @@ class Card:
     bytes_sent or bytes_stored. The default is what the claims measure, in their order."""
     oracles: tuple[NonEmptyText, ...] = field(default=(), metadata=ADDED_LATER)
     """The entries that are told what the others must estimate. They are marked, and cannot win."""
+    intervals: Literal["separate", "simultaneous"] = field(default="separate", metadata=ADDED_LATER)
+    """`simultaneous` widens the intervals of differences by Bonferroni's correction for the number of entries, so that
+    those of one setting and metric hold together with 95 %. Claims and the winner then rest on them."""
 
     @property
     def shown_columns(self) -> tuple[str, ...]:

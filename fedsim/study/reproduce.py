@@ -232,7 +232,8 @@ def reproduce(
     overwrite, parallel, signals, on_result, on_progress : the execution options, as in `compare`.
     add, tune : methods to add, and the grid of their own options as `KEY=VALUE,...`. The card's entries are then quoted
         from `results/NAME.jsonl` beside the card, where the protocol and the data are the same.
-    only : the entries, settings and seeds (`seed=2`) to train. The others count if they have finished before.
+    only : the entries, settings and seeds (`seed=2`) to train, or `tuning` for the trials alone. The others count if
+        they have finished before.
     record : a file to which each finished run is added. The runs in it are not trained again.
 
     Raises

@@ -58,7 +58,7 @@ class PaperClaimResult:
 
 
 def check_paper_claim(
-    claim: Claim, values: Sequence[float], other_values: Sequence[float] | None = None
+    claim: Claim, values: Sequence[float], other_values: Sequence[float] | None = None, level: float = CONFIDENCE_LEVEL
 ) -> PaperClaimResult:
     """Test a paper's claim that a method's metric is above, below or near that of another method or a number.
 
@@ -76,7 +76,7 @@ def check_paper_claim(
     reference = (
         [float(other)] * len(values) if not isinstance(other, str) else [claim.times * b for b in other_values or ()]
     )
-    return _decide_verdict_on_paper_claim(claim, paired_difference(values, reference), len(values))
+    return _decide_verdict_on_paper_claim(claim, paired_difference(values, reference, level), len(values))
 
 
 def _decide_verdict_on_paper_claim(claim: Claim, difference: PairedDifference, seeds: int) -> PaperClaimResult:
@@ -96,7 +96,10 @@ def _decide_verdict_on_paper_claim(claim: Claim, difference: PairedDifference, s
 
 
 def check_rounds_to_target_claim(
-    claim: Claim, rounds: Sequence[RoundsToTarget], other_rounds: Sequence[RoundsToTarget]
+    claim: Claim,
+    rounds: Sequence[RoundsToTarget],
+    other_rounds: Sequence[RoundsToTarget],
+    level: float = CONFIDENCE_LEVEL,
 ) -> PaperClaimResult:
     """Test a paper's claim that one method reaches a target value in fewer or more rounds than another.
 
@@ -106,7 +109,7 @@ def check_rounds_to_target_claim(
     """
     if not any(run.censored for run in (*rounds, *other_rounds)):
         return _decide_verdict_on_paper_claim(
-            claim, compute_extra_rounds_to_target(rounds, other_rounds, claim.times), len(rounds)
+            claim, compute_extra_rounds_to_target(rounds, other_rounds, claim.times, level), len(rounds)
         )
     # There is no mean difference, but the test uses all seeds.
     no_difference = replace(paired_difference([], []), count=len(rounds))
@@ -117,7 +120,7 @@ def check_rounds_to_target_claim(
     # This is a permutation test, so it needs at least four seeds to reach p < 0.05.
     z, p = log_rank_test(rounds, other_rounds)
     note = f"{missed_note}; log-rank test" + (f", p = {p:.2g}" if isfinite(p) else ": too few runs reached the target")
-    if not isfinite(p) or p >= 1 - CONFIDENCE_LEVEL or z == 0:
+    if not isfinite(p) or p >= 1 - level or z == 0:
         return PaperClaimResult(claim, "undecided", no_difference, note)
     sooner = z > 0
     return PaperClaimResult(
@@ -125,7 +128,9 @@ def check_rounds_to_target_claim(
     )
 
 
-def check_claim_against_round_count(claim: Claim, rounds: Sequence[RoundsToTarget]) -> PaperClaimResult:
+def check_claim_against_round_count(
+    claim: Claim, rounds: Sequence[RoundsToTarget], level: float = CONFIDENCE_LEVEL
+) -> PaperClaimResult:
     """Test a paper's claim that a method reaches a target value in fewer or more than a fixed number of rounds.
 
     If a run never reached the target, its last round is used as a lower bound on the rounds needed. Such a run can show
@@ -139,8 +144,8 @@ def check_claim_against_round_count(claim: Claim, rounds: Sequence[RoundsToTarge
     ['undecided', 'fails']
     """
     limit = float(claim.comparison_baseline)
-    latest = paired_difference([run.round for run in rounds], [limit] * len(rounds))
-    earliest = paired_difference([run.earliest_round_reaching_target for run in rounds], [limit] * len(rounds))
+    latest = paired_difference([run.round for run in rounds], [limit] * len(rounds), level)
+    earliest = paired_difference([run.earliest_round_reaching_target for run in rounds], [limit] * len(rounds), level)
     result = _decide_verdict_on_paper_claim(claim, replace(latest, low=earliest.low), len(rounds))
     missed = sum(run.censored for run in rounds)
     if not missed:

@@ -19,6 +19,8 @@ from fedsim.analysis.cards.records import RunRecord
 from fedsim.analysis.cards.summary import (
     build_difference_tables,
     build_summary_table,
+    choose_level,
+    name_level,
     read_rounds_to_target,
     read_values,
 )
@@ -91,7 +93,11 @@ class PaperReproductionResult:
     def claim_results(self) -> tuple[PaperClaimResult, ...]:
         """The result of testing each of the paper's claims against the measurements, in each of its settings."""
         return tuple(
-            _check_claim(replace(claim, says=f"{claim.says} ({setting})") if setting else claim, comparison)
+            _check_claim(
+                replace(claim, says=f"{claim.says} ({setting})") if setting else claim,
+                comparison,
+                choose_level(self.card, comparison),
+            )
             for claim in self.card.claims
             for setting, comparison in self.comparisons.items()
             if claim.setting in (None, setting)
@@ -141,7 +147,9 @@ class PaperReproductionResult:
             )
             for result in self.claim_results
         )
-        return TextTable("Claims", ("claim", "verdict", "difference [95 %]", "seeds", "checked"), rows)
+        return TextTable(
+            "Claims", ("claim", "verdict", f"difference {name_level(self.card)}", "seeds", "checked"), rows
+        )
 
     @property
     def published_numbers_table(self) -> TextTable | None:
@@ -205,7 +213,9 @@ class PaperReproductionResult:
         chosen = list_preparations(self.comparisons).table
         optional = {"published": self.published_numbers_table, "tuning": chosen}
         tables = [(name, table) for name, table in optional.items() if table is not None]
-        is_plain = "" in self.comparisons and not self.card.columns and not self.added
+        is_plain = "" in self.comparisons and not (
+            self.card.columns or self.added or self.card.intervals == "simultaneous"
+        )
         if not is_plain or any(run.outcome.curves is not None for run in self.comparison.entries):
             tables += [("summary", table) for table in self.summary_tables]
             return tables + [("differences", table) for table in build_difference_tables(self.card, self.comparisons)]
@@ -282,17 +292,17 @@ def _describe_record(record: RunRecord) -> dict[str, Any]:
     }
 
 
-def _check_claim(claim: Claim, comparison: Comparison) -> PaperClaimResult:
+def _check_claim(claim: Claim, comparison: Comparison, level: float) -> PaperClaimResult:
     other = claim.comparison_baseline if isinstance(claim.comparison_baseline, str) else None
     if claim.metric == ROUNDS_TO_TARGET:
         rounds = read_rounds_to_target(comparison, claim.of, other)
         if not rounds:
             return check_paper_claim(claim, [])
         if other is None:
-            return check_claim_against_round_count(claim, rounds)
-        return check_rounds_to_target_claim(claim, rounds, read_rounds_to_target(comparison, other, claim.of))
+            return check_claim_against_round_count(claim, rounds, level)
+        return check_rounds_to_target_claim(claim, rounds, read_rounds_to_target(comparison, other, claim.of), level)
     other_values = None if other is None else read_values(comparison, claim.metric, other, claim.at)
-    return check_paper_claim(claim, read_values(comparison, claim.metric, claim.of, claim.at), other_values)
+    return check_paper_claim(claim, read_values(comparison, claim.metric, claim.of, claim.at), other_values, level)
 
 
 def _measure_published_value(number: PublishedResult, comparison: Comparison, *, quick: bool) -> dict[str, Any]:

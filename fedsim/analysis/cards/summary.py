@@ -10,6 +10,7 @@ from math import nan
 from fedsim.analysis.cards.records import RunRecord
 from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.paired_statistics import (
+    CONFIDENCE_LEVEL,
     Paired,
     RoundsToTarget,
     compute_median_rounds_to_target,
@@ -52,7 +53,7 @@ def build_summary_table(card: Card, setting: str, comparison: Comparison, record
     """Return the table of one setting, whose title names the winner if there is one."""
     main, *others = card.shown_columns
     at = None if card.columns else card.claims[0].at
-    paired = _pair(comparison, main, at)
+    paired = _pair(card, comparison, main, at)
     rows = []
     for label in comparison.labels:
         own = [run for run in records if (run.setting, run.entry, run.trial) == (setting, label, None)]
@@ -70,7 +71,7 @@ def build_summary_table(card: Card, setting: str, comparison: Comparison, record
     header = (
         "",
         first,
-        f"difference to {comparison.baseline}",
+        f"difference to {comparison.baseline}" + " (simultaneous)" * (card.intervals == "simultaneous"),
         *(_name_column(card, name) for name in others),
         "seeds",
     )
@@ -86,7 +87,7 @@ def build_difference_tables(card: Card, comparisons: dict[str, Comparison]) -> I
             continue
         columns = {}
         for setting, comparison in comparisons.items():
-            differences = _pair(comparison, metric).differences
+            differences = _pair(card, comparison, metric).differences
             if any(difference.count for difference in differences.values()):
                 columns[setting or "difference"] = differences
         rows = tuple(
@@ -94,12 +95,25 @@ def build_difference_tables(card: Card, comparisons: dict[str, Comparison]) -> I
             for label in next(iter(columns.values()), ())
         )
         if rows:
-            yield TextTable(f"{_name_column(card, metric)}: difference to {baseline} [95 %]", ("", *columns), rows)
+            yield TextTable(
+                f"{_name_column(card, metric)}: difference to {baseline} {name_level(card)}", ("", *columns), rows
+            )
 
 
-def _pair(comparison: Comparison, metric: str, at: RoundSelector = None) -> Paired:
+def choose_level(card: Card, comparison: Comparison) -> float:
+    """Return the confidence of each difference's interval."""
+    count = max(1, len(comparison.labels) - 1) if card.intervals == "simultaneous" else 1
+    return 1 - (1 - CONFIDENCE_LEVEL) / count
+
+
+def name_level(card: Card) -> str:
+    """Return the heading for the intervals of differences."""
+    return "[95 %, simultaneous]" if card.intervals == "simultaneous" else "[95 %]"
+
+
+def _pair(card: Card, comparison: Comparison, metric: str, at: RoundSelector = None) -> Paired:
     values = {label: dict(enumerate(read_values(comparison, metric, label, at))) for label in comparison.labels}
-    return Paired(values, comparison.baseline)
+    return Paired(values, comparison.baseline, level=choose_level(card, comparison))
 
 
 def _name_row(card: Card, label: str) -> str:
@@ -137,7 +151,8 @@ def _name_winner(card: Card, comparison: Comparison, paired: Paired) -> str:
     counts = {label: interval.count for label, interval in paired.intervals.items() if label not in card.oracles}
     rivals = {label: paired.values[label] for label, count in counts.items() if count}
     for label in rivals:
-        sides = {difference.sign_if_significant for difference in Paired(rivals, label).differences.values()}
+        differences = Paired(rivals, label, level=paired.level).differences
+        sides = {difference.sign_if_significant for difference in differences.values()}
         if sides == {worse} and counts[label] == len(comparison.seeds):
             return f"{label} wins"
     return "no clear winner"

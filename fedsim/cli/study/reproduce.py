@@ -50,7 +50,9 @@ def reproduce(
     ] = None,
     only: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="Train only this entry, setting or seed (as in seed=2). Repeatable."),
+        typer.Option(
+            metavar="NAME", help="Train only this entry, setting or seed (as in seed=2), or `tuning`. Repeatable."
+        ),
     ] = None,
     record: Annotated[
         Path | None,

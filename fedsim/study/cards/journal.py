@@ -19,6 +19,9 @@ from fedsim.study.run_execution import ExecutableRun, PlannedRun, SequentialScen
 from fedsim.system.signals import get_stop_signals
 from fedsim.system.versions import read_commit
 
+TUNING = "tuning"
+"""Stands in `--only` like a seed. Since trials always run, it selects them alone."""
+
 
 @dataclass(frozen=True)
 class Part:
@@ -34,6 +37,8 @@ class Part:
         entries = [run.entry for run in runs]
         settings = [run.setting for run in runs]
         seeds = [f"seed={run.scenario.seed}" for run in runs if run.trial is None]
+        if any(run.trial is not None for run in runs) and TUNING not in (*entries, *settings):
+            seeds.append(TUNING)
         known = dict.fromkeys(filter(None, [*entries, *settings, *seeds]))
         for name in only:
             if name not in known:
