@@ -5,7 +5,7 @@
 #   fedsim reproduce rare-clients
 
 name: rare-clients
-seed: 1
+seed: 11
 rounds: 1000
 
 data:
@@ -18,7 +18,7 @@ data:
 
 model: {name: lenet, padded: false, init: torch}
 
-client: {local_steps: 5, batch_size: 16, lr: 0.05, schedule: {kind: cosine, rounds: 1000}}
+client: {local_steps: 5, batch_size: 16, lr: 0.05, clip_norm: 10, schedule: {kind: cosine, rounds: 1000}}
 
 compare:
   - {name: FedAvg, strategy: {name: fedavg}}
@@ -30,7 +30,7 @@ compare:
   - {name: FedVARP, strategy: {name: fedvarp}}
   - {name: FedStale, strategy: {name: fedstale, probabilities: estimated, cutoff: 50}, memory: {of: gradient}}
   - {name: FedAU, strategy: {name: fedau}}
-  - {name: FedAWE, strategy: {name: fedawe, clip: 0.5}, probe: null}
+  - {name: FedAWE, strategy: {name: fedawe}}
   - {name: FedAvg with 1/p, strategy: {name: fedavg, normalise: inverse_probability}}
 
 across:
@@ -43,7 +43,8 @@ across:
 
 evaluate: {every: 20, clients: all}
 
-probe: {every: 210, draws: 100, family: [fedavg]}
+# A study spreads whole runs over the cores, so more nodes would only add more sums.
+engine: {kind: auto, nodes: 1}
 
 card:
   title: Eight equally tuned methods on CIFAR-10, when clients are rare
@@ -52,6 +53,7 @@ card:
     - >-
       All methods: clients count equally, and the rate decays along a cosine. At a constant rate, a run swings between
       evaluations by as much as the methods differ
+    - "All methods: gradients are clipped at a norm of 10, with SCAFFOLD's correction. Without that, SCAFFOLD diverges"
     - "FedAdam: the server's rate decays in place of the clients', because the method normalizes the update"
     - "SCAFFOLD and FedVARP: they average over a cohort whose size varies; their papers sample a fixed number uniformly"
     - "MIFA: stored updates start at zero, so the first round does not wait for all clients"
@@ -61,37 +63,34 @@ card:
       leave them as they were sent
     - "FedAU: its intervals also advance in a round without participants, which its authors' code skips"
     - >-
-      FedAWE: it clips at 0.5, as its authors' code does. They score the mean of all clients' models, which lags under
-      long absences, so tuning may choose the server's average instead
-  seeds: 5
+      FedAWE: its server rate is tuned, in place of the clip of 0.5 on the update in its authors' code. They score the
+      mean of all clients' models, which lags under long absences, so tuning may choose the server's average instead
+  seeds: 10
+  intervals: simultaneous
   last: 5
   target: {metric: test_accuracy, value: 0.45}
   oracles: [FedAvg with 1/p]
+  # If fewer than four fifths of a card's choices are bracketed, the budget grows by 8 for all of its methods.
+  # `--only tuning` shows that before any test seed runs.
   tune:
-    grid: {client.lr: [0.025, 0.05, 0.1, 0.2], strategy.server_lr: [1, 2]}
-    # Methods that amplify or repeat updates try a smaller server rate in place of a larger one.
+    budget: 24
     entries:
-      FedAdam: {strategy.server_lr: [0.003, 0.01]}
-      SCAFFOLD: {strategy.server_lr: [0.5, 1]}
-      MIFA: {strategy.server_lr: [0.5, 1]}
-      FedVARP: {strategy.server_lr: [0.5, 1]}
-      FedStale: {strategy.beta: [0.3, 0.7]}
-      FedAU: {strategy.cutoff: [20, 50]}
-      FedAWE: {strategy.output: [mean, average]}
-      FedAvg with 1/p: {strategy.server_lr: [0.5, 1]}
-    trials: {validation: 0.1, evaluate.clients: null}
-  columns: [test_accuracy, client_accuracy_p1, rounds_to_target, bytes_sent, bytes_stored, probe_bias2, probe_variance]
+      FedStale: {strategy.beta: [0.5]}
+      FedAU: {strategy.cutoff: [50]}
+      # A client repeats its update for each round of absence, which makes a step ten times as long.
+      FedAWE: {strategy.server_lr: [0.1], strategy.output: [mean, average]}
+    trials: {validation: 0.1, evaluate.clients: null, evaluate.update_variance: false}
+  columns: [test_accuracy, client_accuracy_p1, rounds_to_target, bytes_sent, bytes_stored, sampling_variance]
   claims:
     - {says: FedVARP beats FedAvg, of: FedVARP, above: FedAvg}
     - {says: FedStale beats FedAvg, of: FedStale, above: FedAvg}
     - {says: FedAU beats FedAvg, of: FedAU, above: FedAvg}
-  hours: {full: 2.8, quick: 0.08}
+  hours: {full: 6, quick: 0.08}
   quick:
     rounds: 16
     client.schedule.rounds: 16
     compare.1.strategy.server_schedule.rounds: 16
-    probe.every: 9
     card.seeds: 2
     card.last: 1
     card.target.value: 0.15
-    card.tune.grid: {client.lr: [0.1], strategy.server_lr: [1, 2]}
+    card.tune.budget: 2
