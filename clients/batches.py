@@ -158,7 +158,7 @@ def draw_batches(
     counts : the number of examples of each of these clients.
     completed_rounds : the number of rounds in which each client has taken part, for `carry_batches`. None means 0.
     """
-    if not work.carry_batches and (counts == counts[0]).all():
+    if not work.carry_batches and _have_equal_batches(work, counts):
         return _draw_equal_sized_batches(work, seed, round, clients, counts)
     carried = np.zeros_like(counts) if completed_rounds is None else completed_rounds
     starts, sizes, offsets, first = _cut_examples_into_batches(
@@ -181,6 +181,13 @@ def draw_batches(
     return Batches(positions, BatchSizes.from_sizes(sizes), _get_round_of_first_client(round))
 
 
+def _have_equal_batches(work: LocalTrainingConfig, counts: Integers) -> bool:
+    """Return whether the clients are equally large, or all end their steps within their first permutation."""
+    if work.local_steps is not None and counts.min() > work.local_steps * work.examples_per_step:
+        return True
+    return bool((counts == counts[0]).all())
+
+
 def _get_round_of_first_client(round: int | Integers) -> int:
     return int(round[0]) if isinstance(round, np.ndarray) else round
 
@@ -188,7 +195,7 @@ def _get_round_of_first_client(round: int | Integers) -> int:
 def _draw_equal_sized_batches(
     work: LocalTrainingConfig, seed: int, round: int | Integers, clients: Integers, counts: Integers
 ) -> Batches:
-    """Draw batches for clients that have the same number of examples. The batch sizes are computed only once."""
+    """Draw batches that lie at the same places of each client's sequence."""
     count = int(counts[0])
     indices, batch_sizes, length = _plan_client_batches(work, count)
     # A batch that holds all examples needs no shuffling.

@@ -15,6 +15,7 @@ from fedsim.clients import gpu
 from fedsim.clients.evaluation import EvaluationChunkResults, EvaluationRunner, Evaluator
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.kernel_selection import count_clients_fitting_in_memory
+from fedsim.clients.kernels.native.examples import Batch
 from fedsim.clients.personal.prediction import Predictor
 from fedsim.core import ClientData, Examples, LocalTrainingConfig, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
@@ -197,13 +198,20 @@ def _get_evaluation_data(evaluator: Evaluator) -> Any:
     return select_client_test_data(evaluator.data) or evaluator.data
 
 
-def _iterate_evaluation_batches(evaluator: Evaluator, clients: Ids, chunks: range) -> Iterator[tuple[Examples, Ids]]:
+def _iterate_evaluation_batches(
+    evaluator: Evaluator, clients: Ids, chunks: range
+) -> Iterator[tuple[Examples | Batch, Ids]]:
     """Cut the clients' examples into batches, and yield those numbered in `chunks`, with each example's client."""
     data, size = _get_evaluation_data(evaluator), evaluator.batch_size
     owners, positions = _list_examples(clients, data.num_examples[clients])
+    dataset = evaluator.open_in_place(data)
     for number in chunks:
         batch = slice(number * size, (number + 1) * size)
-        yield _gather_examples(data, owners[batch], positions[batch]), owners[batch]
+        if dataset is None:
+            yield _gather_examples(data, owners[batch], positions[batch]), owners[batch]
+        else:
+            rows = data.find_example_indices(owners[batch], positions[batch, None])[:, 0]
+            yield Batch(dataset.select_rows(rows), 0, len(rows)), owners[batch]
 
 
 def _iterate_own_batches(evaluator: Evaluator, clients: Ids) -> Iterator[tuple[Examples, Ids, Ids]]:

@@ -35,6 +35,7 @@ from fedsim.clients.kernels.data_loading import as_readonly_tensor, copy_to_tens
 from fedsim.clients.kernels.factory import TRIAL_EXAMPLES
 from fedsim.clients.kernels.kernel_selection import has_convolutions
 from fedsim.clients.kernels.native.evaluation import NativeForward
+from fedsim.clients.kernels.native.examples import Batch, Dataset
 from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.personal.stacked_prediction import compute_stacked_logits, predicts_as_plain_mlp
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
@@ -45,7 +46,7 @@ from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.model_input_fields import find_input_fields
 from fedsim.core.numeric_rules import CURRENT_RULES, KERNELS_OF_0_3, NumericRules
-from fedsim.data import QuadraticData
+from fedsim.data import Partitioned, QuadraticData
 from fedsim.models import Model
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
@@ -324,7 +325,7 @@ class Evaluator:
         return other
 
     def evaluate_per_client(
-        self, params: Parameters, batches: Iterable[tuple[Examples, Ids]]
+        self, params: Parameters, batches: Iterable[tuple[Examples | Batch, Ids]]
     ) -> EvaluationChunkResults:
         """Measure the first metric of one model, and return (client, measurement) for each client in each batch.
 
@@ -333,13 +334,23 @@ class Evaluator:
         measurements: list[tuple[int, BatchStatistics]] = []
         with self._load_model_for_evaluation(params) as is_independent:
             for examples, owners in batches:
-                y = copy_to_tensor(examples.y, self._device)
-                output = self._compute_output(copy_to_tensor(examples.x, self._device))
+                output, y = self._run_examples(examples)
                 ends = np.append(np.flatnonzero(owners[1:] != owners[:-1]), len(owners) - 1)
                 clients, sizes = owners[ends], ends - np.append(-1, ends[:-1])
                 outputs = [output] if self._counts_hits else output.split_with_sizes(sizes.tolist())
                 measurements += zip(clients.tolist(), self._measure_parts(outputs, y, sizes), strict=True)
             return EvaluationChunkResults(measurements, is_independent())
+
+    def open_in_place(self, data: ClientData) -> Dataset | None:
+        """Return the data as the native library reads it, if that library runs the whole loaded model."""
+        is_native = isinstance(self._forward, NativeForward) and self._from_features is None
+        return Dataset.open(data, ()) if is_native and type(data) is Partitioned else None
+
+    def _run_examples(self, examples: Examples | Batch) -> tuple[Tensor, Tensor]:
+        if isinstance(examples, Batch):
+            assert isinstance(self._forward, NativeForward)
+            return self._forward.predict(examples), examples.read_targets()
+        return self._compute_output(copy_to_tensor(examples.x, self._device)), copy_to_tensor(examples.y, self._device)
 
     def evaluate_own_models(
         self,

@@ -232,7 +232,7 @@ class UpdateValidatingTrainer:
             deltas[np.isin(lane.clients, nan_clients)] = np.nan
         # float64 holds the square of any float32, so a squared norm is finite if and only if the update is.
         # From a GPU only one number per client is downloaded.
-        squares = self.trainer.kernel_choice.sums.compute_squared_norms(deltas)
+        squares = self.trainer.kernel_choice.sums.multiply_rows(deltas, deltas)
         square = float(squares.sum())
         if lane.buffers is not None or not isfinite(square):
             lane, squares = self._keep_finite_updates(lane, squares)

@@ -3,8 +3,8 @@
     git worktree add --detach /tmp/other f1e24715 && (a virtual environment with it installed in /tmp/other/.venv)
     python -m benchmarks.native.card --other /tmp/other [--data FOLDER] [--turns 15]
 
-FedVARP and SCAFFOLD run with `client.clip_norm: 10` under the card's unequal availability. The two versions take turns
-of as many rounds as lie between two evaluations. The speed is the median ratio of the turns' CPU times.
+FedVARP and SCAFFOLD run the other version's card with `client.clip_norm: 10`, under unequal availability. The versions
+take turns of as many rounds as lie between two evaluations. The speed is the median ratio of the turns' CPU times.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ with tempfile.TemporaryDirectory() as folder:
 """
 
 
-def build_scenario(strategy: str, turns: int, data: Path | None) -> dict[str, Any]:
-    card: dict[str, Any] = yaml.safe_load((HERE / "scenarios/cards/rare-clients.yaml").read_text())
+def build_scenario(root: Path, strategy: str, turns: int, data: Path | None) -> dict[str, Any]:
+    card: dict[str, Any] = yaml.safe_load((root / "scenarios/cards/rare-clients.yaml").read_text())
     unequal = next(entry for entry in card["across"]["availability"] if entry["name"] == "unequal")
     scenario = {key: value for key, value in card.items() if key not in ("compare", "across", "card")}
     return scenario | {
@@ -78,7 +78,7 @@ def main() -> None:
     parser.add_argument("--turns", type=int, default=15)
     options = parser.parse_args()
     for strategy in STRATEGIES:
-        scenario = build_scenario(strategy, options.turns, options.data)
+        scenario = build_scenario(options.other, strategy, options.turns, options.data)
         with start(options.other, scenario) as other, start(HERE, scenario) as here:
             read_turn(other)
             read_turn(here)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.aggregation_requests import AddRows, Vector, add_weighted_rows
+from fedsim.core.aggregation_requests import AddRows, MultiplyRows, add_weighted_rows, compute_inner_products
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 
@@ -80,10 +80,6 @@ class LaneResult:
         at = select_clients
 
 
-def _compute_squared_norms(rows: npt.NDArray[np.float32]) -> Vector:
-    return np.asarray(np.einsum("ij,ij->i", rows, rows, dtype=np.float64))
-
-
 @dataclass(frozen=True)
 class Float64Sums:
     """How a kernel's float32 updates (C, d) are summed in float64. The defaults use NumPy, or its interface on a GPU.
@@ -91,11 +87,11 @@ class Float64Sums:
     Attributes
     ----------
     add_rows : adds weighted updates to a total, as `add_weighted_rows` does.
-    compute_squared_norms : returns each update's squared norm.
+    multiply_rows : returns the inner product of each pair of rows.
     """
 
     add_rows: AddRows = add_weighted_rows
-    compute_squared_norms: Callable[[npt.NDArray[np.float32]], Vector] = _compute_squared_norms
+    multiply_rows: MultiplyRows = compute_inner_products
 
 
 class Kernel(Protocol):

@@ -55,7 +55,7 @@ _Rows = npt.NDArray[Any]
 
 
 AddRows = Callable[[Vector | None, Vector, _Rows], Vector]
-SquareRows = Callable[[_Rows], Vector]
+MultiplyRows = Callable[[_Rows, _Rows], Vector]
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,7 @@ class ClientBatchVectors:
         precision.
     clients : the clients' ids (C,).
     add_rows : a faster `add_weighted_rows`, if there is one.
-    square_rows : a faster way to get the squared norm of each float32 row, if there is one.
+    multiply_rows : a faster `compute_inner_products`, if there is one.
     """
 
     positions: Mapping[SumScope, _Ids]
@@ -82,7 +82,7 @@ class ClientBatchVectors:
     get_rounded: Callable[[str], _Rows]
     clients: _Ids
     add_rows: AddRows | None = None
-    square_rows: SquareRows | None = None
+    multiply_rows: MultiplyRows | None = None
 
 
 class _AggregationRequest:
@@ -650,27 +650,23 @@ class SquaredNorms(_AggregationRequest):
 
     def add_client_batch(self, total: Vector | None, terms: ClientBatchVectors) -> Vector:
         """Expand the square into inner products, which need no float64 copy of the vectors."""
-
-        def square(rows: _Rows) -> Vector:
-            if terms.square_rows is None or rows.dtype != np.float32:
-                return _multiply_rows(rows, rows)
-            return terms.square_rows(rows)
-
+        multiply = terms.multiply_rows or compute_inner_products
         places, deltas = terms.positions["cohort"], terms.vectors[DELTA]
         fresh = self.fresh[places]
-        squares = fresh * fresh * square(deltas)
+        squares = fresh * fresh * multiply(deltas, deltas)
         if self.stale is not None and DELTA in terms.memories:
             known, stored = terms.memories[DELTA]
             if len(known):
                 stale = self.stale[places[known]]
-                products = _multiply_rows(deltas if len(known) == len(deltas) else deltas[known], stored)
-                squares[known] += stale * (2 * fresh[known] * products + stale * square(stored))
+                products = multiply(deltas if len(known) == len(deltas) else deltas[known], stored)
+                squares[known] += stale * (2 * fresh[known] * products + stale * multiply(stored, stored))
         # One client at a time, so that the rounding does not depend on the size of the batches.
         *_, result = accumulate(squares.tolist(), initial=0.0 if total is None else float(total[0]))
         return np.array([result])
 
 
-def _multiply_rows(left: _Rows, right: _Rows) -> Vector:
+def compute_inner_products(left: _Rows, right: _Rows) -> Vector:
+    """Return the inner product of each pair of rows, in float64."""
     return np.asarray(np.einsum("ij,ij->i", left, right, dtype=np.float64))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Mapping, Sequence
 
 import numpy as np
@@ -26,8 +25,7 @@ def sum_rows(rows: Sequence[Parameters], weights: Vector, size: int) -> Vector:
         sums = np.empty((len(weights), size))
         weights = np.ascontiguousarray(weights, np.float64)
         addresses = np.array([row.ctypes.data for row in rows], np.uintp)
-        counts = map(ctypes.c_int64, (*weights.shape, size))
-        load_library().fedsim_weighted_sums(sums.ctypes, weights.ctypes, addresses.ctypes, *counts)
+        load_library().fedsim_weighted_sums(sums.ctypes, weights.ctypes, addresses.ctypes, *weights.shape, size)
         return sums
     sums = np.zeros((len(weights), size))
     for start in range(0, size, BLOCK_COLUMNS):

@@ -12,7 +12,7 @@ from fedsim.core.aggregation_requests import (
     AddRows,
     ClientBatchVectors,
     LinearSum,
-    SquareRows,
+    MultiplyRows,
     SumScope,
     Total,
     Vector,
@@ -31,10 +31,10 @@ class RunningSums:
     """One node's part of the requested sums. Lanes must arrive in order of client ID."""
 
     def __init__(
-        self, run: ClientHookRunner, add_rows: AddRows | None = None, square_rows: SquareRows | None = None
+        self, run: ClientHookRunner, add_rows: AddRows | None = None, multiply_rows: MultiplyRows | None = None
     ) -> None:
         self._add_rows = add_rows
-        self._square_rows = square_rows
+        self._multiply_rows = multiply_rows
         self._run = run
         self._totals: dict[str, Total] = dict.fromkeys(run.task.sums)
         self._delivered: list[Ids] = []
@@ -67,7 +67,7 @@ class RunningSums:
         if task.all_clients is not None:
             positions["all memories"] = task.all_clients.searchsorted(clients)
         all_terms = ClientBatchVectors(
-            positions, flat, memories, round_to_storage, clients, self._add_rows, self._square_rows
+            positions, flat, memories, round_to_storage, clients, self._add_rows, self._multiply_rows
         )
         for name, request in task.sums.items():
             terms = all_terms

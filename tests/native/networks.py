@@ -196,6 +196,17 @@ def flatten(tensors):
     return torch.cat([tensor.detach().reshape(-1) for tensor in tensors]).numpy()
 
 
+def draw_lenet(seed):
+    """Return a network like LeNet-5, with enough examples to fill the lanes of its first layer."""
+    torch.manual_seed(seed)
+    channels, filters = (1, 3)[seed % 2], 6 - seed % 5
+    x = torch.randn(8 + 3 * seed, channels, (12, 32, 15, 10)[seed % 4], (8, 32, 19, 14, 24)[seed % 5])
+    activation = nn.Tanh() if seed % 3 == 0 else nn.ReLU()
+    convolution = nn.Conv2d(channels, filters, 5, padding=(0, 0, 2, 1)[seed % 4], bias=seed != 5)
+    module = nn.Sequential(convolution, nn.MaxPool2d(2), activation, nn.Flatten())
+    return module.append(nn.Linear(module(x).shape[1], 4)), x, torch.randint(4, (len(x),))
+
+
 def open_network(module, x, y=None):
     """Return a network that holds a copy of the module, and the batch with the masks of seed 0."""
     network = Network(lower_module(module, tuple(x.shape[1:])), for_training=y is not None)

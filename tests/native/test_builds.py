@@ -18,7 +18,7 @@ import torch
 from fedsim.clients.kernels.native import build, library, structs
 from fedsim.clients.kernels.native.examples import Batch, Examples
 from fedsim.clients.kernels.native.network import Network, Sgd
-from tests.native.networks import BRANCHED, compute_gradient, draw_network, list_seeds, open_network
+from tests.native.networks import BRANCHED, compute_gradient, draw_lenet, draw_network, list_seeds, open_network
 
 FUNCTIONS = ["forward", "backward", "differentiate", "descend", "train"]
 WARNINGS = ["-Wall", "-Wextra", "-Wshadow", "-Wconversion", "-Werror"]
@@ -163,6 +163,10 @@ def test_another_build_gives_the_same_bits(compiler, flags, emulator, seeds, tmp
     command = [compiler, *build.FLAGS, *WARNINGS, *flags]
     build.compile_sources(command, program, [Path(__file__).with_name("replay.c")], wide)
     assert_replays([*emulator, program], list_seeds(seeds))
+    with patch(f"{__name__}.draw_network", draw_lenet):
+        assert_replays([*emulator, program], range(4))
+        if wide is not None:
+            assert_replays([program, "wide"], range(4), skips_scratch=True)
     if wide is not None:
         vectors = "AVX-512" if EMULATES_WIDE in flags or has_avx512() else "AVX2"
         assert assert_replays([program, "wide"], list_seeds(seeds), skips_scratch=True) == vectors

@@ -12,7 +12,7 @@ from fedsim.clients.kernels.native import sums
 from fedsim.clients.kernels.native.examples import Batch, Examples
 from fedsim.clients.kernels.native.network import Sgd
 from fedsim.clients.kernels.native.structs import Algorithm, Kind
-from tests.native.networks import compute_gradient, draw_network, flatten, list_seeds, open_network
+from tests.native.networks import compute_gradient, draw_lenet, draw_network, flatten, list_seeds, open_network
 
 QUICK = list_seeds(45)
 SEEDS = [*QUICK, *(pytest.param(seed, marks=pytest.mark.full) for seed in list_seeds(600, 45))]
@@ -52,6 +52,31 @@ def test_a_random_network_has_pytorchs_gradients_statistics_and_outputs(seed):
 
     network, batch = open_network(module.eval(), x)
     np.testing.assert_allclose(network.predict(batch), exact.eval()(x.double()).detach(), rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_layer_with_few_filters_gives_an_example_the_same_bits_in_any_batch(seed):
+    module, x, y = draw_lenet(seed)
+    network, batch = open_network(module, x, y)
+    gradient = compute_gradient(network, batch)[1]
+    assert_tensors_agree(network, gradient, differentiate(deepcopy(module).double(), x.double(), y)[1])
+    for block in network.memory.blocks:
+        block.fill(np.nan)
+    assert compute_gradient(network, batch)[1].tobytes() == gradient.tobytes()
+    x[1, 0, 0, 0] = torch.nan
+    together = network.predict(batch)
+    np.testing.assert_array_equal(together, network.forward(*batch.split(1))[0])
+    assert together.isnan().any(1).nonzero().tolist() == [[1]]
+
+
+@pytest.mark.parametrize("divisor", [255.0, 16.0, 7.0])
+def test_every_byte_is_scaled_as_in_numpy(divisor):
+    module = nn.Sequential(nn.Linear(256, 256, bias=False))
+    module[0].weight.data = torch.eye(256)
+    ones = np.ones(256, np.float32)
+    examples = Examples(np.arange(256, dtype=np.uint8)[None], None, None, divisor, 0 * ones, ones)
+    network, _ = open_network(module, torch.zeros(1, 256))
+    np.testing.assert_array_equal(network.predict(Batch(examples, 0, 1)), examples.x / np.float32(divisor))
 
 
 def test_the_random_networks_use_every_layer_and_algorithm():
@@ -139,13 +164,15 @@ def test_a_value_that_is_not_finite_reaches_the_update_as_in_pytorch(bad, activa
     assert ours.isfinite().all() == theirs.isfinite().all()
 
 
-@pytest.mark.parametrize("shape", [(1, 5), (6, 100), (0, 40)])
+@pytest.mark.parametrize("shape", [(1, 5), (6, 100), (7, 5000), (0, 40)])
 def test_the_sums_of_updates_are_taken_in_float64(shape):
     rng = np.random.default_rng(0)
     rows, weights, total = 1e30 * rng.random(shape, np.float32), rng.random(shape[0]), rng.random(shape[1])
     expected = sum(weights[:, None] * rows.astype(np.float64), total.copy())
     assert sums.add_rows(total, weights, rows).tobytes() == expected.tobytes()
-    np.testing.assert_allclose(sums.compute_squared_norms(rows), (rows.astype(np.float64) ** 2).sum(1), rtol=1e-14)
+    assert sums.add_rows(None, weights, rows).tobytes() == sums.add_rows(0 * total, weights, rows).tobytes()
+    for other in (rows, rows[::-1]):
+        np.testing.assert_allclose(sums.multiply_rows(rows, other), (rows.astype(float) * other).sum(1), rtol=1e-14)
 
 
 def test_python_checks_what_the_library_would_read():

@@ -36,9 +36,12 @@ class NativeForward:
             weight.data = part.view(weight.shape).copy_(weight.detach())
 
     def __call__(self, x: Tensor) -> Tensor:
+        return self.predict(Batch.from_tensors(x))
+
+    def predict(self, batch: Batch) -> Tensor:
         network = self._network
         network.load(self._weights, network.program.statistics.read())
-        return network.predict(network.draw_masks(Batch.from_tensors(x)))
+        return network.predict(network.draw_masks(batch))
 
     def run_batches(self, x: Tensor, size: int) -> Iterator[Tensor]:
         """Return the outputs of consecutive batches of `size` examples, with the bits that one call for each gives."""

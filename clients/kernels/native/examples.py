@@ -139,5 +139,9 @@ class Dataset:
         """Return a client's examples at some positions."""
         data = self._data
         own = data.order[data.offsets[client] : data.offsets[client + 1]]
-        rows = own.take(positions.reshape(-1), mode="clip").astype(np.int64, copy=False)
+        return self.select_rows(own.take(positions.reshape(-1), mode="clip"), moves)
+
+    def select_rows(self, rows: Integers, moves: Integers | None = None) -> Examples:
+        data = self._data
+        rows = np.ascontiguousarray(rows, np.int64)
         return Examples(data.x, data.y, rows, data.divisor, self._mean, self._deviation, moves, self._fills)

@@ -9,9 +9,8 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.batches import draw_batches
-from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.base import LaneResult
-from fedsim.clients.kernels.native.arrays import LINE, Floats, as_floats, round_up
+from fedsim.clients.kernels.native.arrays import LINE, Floats, allocate, as_floats, round_up
 from fedsim.clients.kernels.native.client import Client, Lane, Workspace
 from fedsim.clients.kernels.native.plan import NativePlan
 from fedsim.clients.kernels.stacked_parameters import (
@@ -24,7 +23,6 @@ from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers
-from fedsim.models.modules.random_generators import CPU
 
 
 class NativeKernel:
@@ -35,7 +33,7 @@ class NativeKernel:
     def __init__(self, plan: NativePlan, runner: StepHookRunner, module_buffers: ModuleBuffers | None) -> None:
         self._space = Workspace(plan, runner)
         self._module_buffers = module_buffers
-        self._deltas = data_loading.PerClientScratchMatrix(runner.layout.size, CPU)
+        self._deltas = np.empty((0, runner.layout.size), np.float32)
         self._slots = np.empty((0, 0), np.float32)
 
     def train(
@@ -52,7 +50,9 @@ class NativeKernel:
         counts = runner.source.example_counts[clients]
         batches = draw_batches(runner.work, runner.seed, rounds, clients, counts, adjustments.completed_rounds)
         settings = self._space.settings.for_round(round, adjustments)
-        deltas = self._deltas.get_rows(len(clients)).numpy()
+        if len(self._deltas) < len(clients):
+            self._deltas = allocate(len(clients) * size).reshape(len(clients), size)
+        deltas = self._deltas[: len(clients)]
         slots, earlier_steps = self._load_optimizer_state(len(clients), optimizer_state)
         losses, buffers = np.zeros(len(clients)), []
         # This traces the module, which the hooks' recorder would prevent.

@@ -38,9 +38,10 @@ def _open() -> ctypes.CDLL | str:
         )
     library.fedsim_name_vectors.restype = ctypes.c_char_p
     library.fedsim_scratch_size.restype = ctypes.c_int64
-    library.fedsim_sum_squares.restype = ctypes.c_double
-    library.fedsim_sum_squares.argtypes = [ctypes.c_void_p, ctypes.c_int64]
-    library.fedsim_add_rows.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64] * 3
+    library.fedsim_sum_products.restype = ctypes.c_double
+    library.fedsim_sum_products.argtypes = [ctypes.c_void_p] * 2 + [ctypes.c_int64]
+    for function in (library.fedsim_add_rows, library.fedsim_weighted_sums):
+        function.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64] * 3
     return library
 
 

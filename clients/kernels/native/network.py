@@ -22,7 +22,7 @@ from fedsim.clients.kernels.native.examples import Batch, Examples
 from fedsim.clients.kernels.native.library import load_library
 from fedsim.clients.kernels.native.lowering import Program
 from fedsim.clients.kernels.native.memory import Memory, describe_parameters
-from fedsim.clients.kernels.native.structs import Mode
+from fedsim.clients.kernels.native.structs import Kind, Mode
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 
 PASS_EXAMPLES = 256
@@ -79,6 +79,8 @@ class Network:
         self.call = structs.Call(
             parameters=ctypes.addressof(self.parameters), num_parameters=len(self.parameters), row_size=row_size
         )
+        readers = [node.kind for node in program.nodes if program.input in node.inputs]
+        self.call.loads_images = readers == [Kind.TO_IMAGE] and program.input not in program.results
         self.arrays: dict[str, Any] = {}
         self.memory: Memory | None = None
         self.pass_limit = PASS_EXAMPLES

@@ -77,6 +77,7 @@ class Call(Structure):
         (c_void_p, "layers parameters"),
         (c_int64, "num_layers num_parameters"),
         (Tensor, "input"),
+        (c_int64, "loads_images"),
         (c_void_p, "scratch"),
         (Examples, "examples"),
         (c_int64, "first batch"),

@@ -39,7 +39,7 @@ static Plan make_plan(const Layer *layer, float *scratch) {
     Plan p = measure(layer);
     const Window *k = &layer->window;
     Index backward = layer->y.gradient != NULL, pixels = p.height * p.width;
-    p.x = reserve(&p, scratch, p.images * p.x_image);
+    p.bordered = reserve(&p, scratch, p.images * p.x_image);
     p.z = reserve(&p, scratch, most(TILE * p.z_row, p.images * p.z_image));
     p.w = reserve(&p, scratch, p.area * p.in * p.out);
     p.bias = reserve(&p, scratch, p.out);
@@ -55,14 +55,16 @@ static Plan make_plan(const Layer *layer, float *scratch) {
         p.v = reserve(&p, scratch, planes * p.v_plane);
         p.m = reserve(&p, scratch, planes * p.m_plane);
         p.du = reserve(&p, scratch, backward * planes * p.u_plane);
+        p.lane_x = reserve(&p, scratch, has_few_filters(&p) * p.x_image * LANES);
+        p.lane_v = reserve(&p, scratch, has_few_filters(&p) * planes * p.v_plane * LANES);
     }
     p.dx = reserve(&p, scratch, backward * p.images * p.x_image);
     p.dw = reserve(&p, scratch, backward * k->height * p.run * p.out);
     p.flat = reserve(&p, scratch, backward * STRIP * p.taps);
     p.patches = reserve(&p, scratch, backward * PATCHES * p.area * p.in);
     Index windows = backward * layer->skips_losers * spread(count_pixels(&layer->y));
-    p.terms = reserve(&p, scratch, p.filters * windows);
-    p.winners = reserve(&p, scratch, p.filters * windows);
+    p.terms = reserve(&p, scratch, p.out * windows);
+    p.winners = reserve(&p, scratch, p.out * windows);
     p.term_offsets = reserve(&p, scratch, windows);
     p.window_offsets = reserve(&p, scratch, windows);
     return p;
@@ -88,12 +90,8 @@ static Plan begin(const Call *call, const Layer *layer) {
     FOR (n, p.images)
         FOR (r, p.height)
             FOR (c, p.width) *pixel++ = n * p.x_image + r * k.row_stride * p.x_row + c * k.column_stride * p.in;
-    clear(p.x, p.images * p.x_image + LANES);
+    clear(p.bordered, p.images * p.x_image + LANES);
     return p;
-}
-
-static Index locate_row(const Plan *p, Index n, Index r) {
-    return n * p->x_image + (p->layer->window.top + r) * p->x_row + p->layer->window.left * p->in;
 }
 
 /* For rows of an image, memcpy takes longer to start than to copy. */
@@ -109,9 +107,15 @@ INLINE void copy_row(float *to, const float *from, Index length) {
     store(to + length - LANES, load(from + length - LANES));
 }
 
-static void pad_images(const Plan *p, Index first, Index count) {
+/* Let p->x hold a chunk. Images without a border are read in place, but for the last, after which no memory is left. */
+static void load_chunk(const Call *call, Plan *p, Index first, Index count) {
     const Tensor *x = &p->layer->x;
     Index length = x->width * x->pixel;
+    if (!has_border(p) && first + count < call->batch) {
+        p->x = values_of(x, first);
+        return;
+    }
+    p->x = p->bordered;
     FOR (n, count)
         FOR (r, x->height) copy_row(p->x + locate_row(p, n, r), values_of(x, first + n) + r * length, length);
 }
@@ -153,14 +157,15 @@ void convolution_forward(const Call *call, const Layer *layer) {
      * algorithm would leave rounding noise there. */
     const Layer direct = make_direct(*layer);
     if (has_zero_bias(call, layer)) layer = &direct;
-    const Plan p = begin(call, layer);
+    Plan p = begin(call, layer);
     transpose(p.filters, p.taps, call->weights + layer->weight->offset, p.taps, p.w, p.out, true);
     FOR_VECTORS (f, p.out) store(p.bias + f, load_parameter(call, layer->bias, f, 0));
     if (layer->algorithm == WINOGRAD_ROWS) rows_prepare_forward(&p);
     if (layer->algorithm == WINOGRAD) winograd_prepare_forward(&p);
-    for (Index first = 0; first < call->batch; first += p.images) {
+    Index done = has_few_filters(&p) && !uses_wide ? few_filters_forward(&p, call->batch) : 0;
+    for (Index first = done; first < call->batch; first += p.images) {
         Index count = least(p.images, call->batch - first);
-        pad_images(&p, first, count);
+        load_chunk(call, &p, first, count);
         if (layer->algorithm == DIRECT) direct_forward(&p, first, count);
         if (layer->algorithm == WINOGRAD_ROWS) rows_forward(&p, first, count);
         if (layer->algorithm == WINOGRAD) winograd_forward(&p, first, count);
@@ -222,7 +227,7 @@ static void deliver_gradients(const Call *call, const Plan *p, Index n) {
 }
 
 /* Compute dx of the examples from `start` to `end`, and deliver the sum of their parameters' gradients. */
-static void backward_range(const Call *call, const Plan *p, Index start, Index end) {
+static void backward_range(const Call *call, Plan *p, Index start, Index end) {
     const Layer *layer = p->layer;
     bool needs_dx = layer->x.gradient, needs_dw = trains(layer->weight), is_winograd = layer->algorithm == WINOGRAD;
     bool dw_from_dz = needs_dw && !layer->skips_losers;
@@ -231,7 +236,7 @@ static void backward_range(const Call *call, const Plan *p, Index start, Index e
     for (Index first = start; first < end; first += p->images) {
         Index count = least(p->images, end - first);
         FOR (n, count) undo_relu_and_sum_bias(layer, first + n, p->bias);
-        if (needs_dw) pad_images(p, first, count);
+        if (needs_dw) load_chunk(call, p, first, count);
         if (needs_dw && layer->skips_losers) winners_add_weight_gradient(p, first, count);
         if (!needs_dx && !dw_from_dz) continue;
         const float *dz = unpool(p, first, count);
@@ -247,7 +252,7 @@ static void backward_range(const Call *call, const Plan *p, Index start, Index e
 
 /* dy -> dz, which is 0 where the ReLU was off or the pooling was lost -> dx, dw and dbias */
 void convolution_backward(const Call *call, const Layer *layer) {
-    const Plan p = begin(call, layer);
+    Plan p = begin(call, layer);
     if (layer->x.gradient) {
         const float *w = call->weights + layer->weight->offset;
         FOR (f, p.filters) transpose(p.channels, p.area, w + f * p.taps, p.area, p.w + f * p.area * p.in, p.in, true);

@@ -1,6 +1,6 @@
 /* What the algorithms of a convolution share. z is the convolution itself, before the bias, pooling and ReLU.
  *
- * A batch is processed in chunks of images that fit the cache. Each chunk is first copied into a border of zeros.
+ * A batch is processed in chunks of images that fit the cache. Padding copies a chunk into a border of zeros.
  *
  * As a matrix product, z [pixel][filter] = patches [pixel][tap] w [tap][filter], where a patch is the part of x under
  * the filter. So dw = patches^T dz. The patches' gradients are dz w^T, and dx adds them up where the patches overlap.
@@ -27,6 +27,7 @@ typedef struct {
     Index run; /* The floats of one row of a patch, in whole vectors. */
 
     float *x, *dx;          /* [images][x_rows][x_row] */
+    float *bordered;        /* The memory for an x that is a copy. */
     float *z;               /* A band of z, or the gradient of a chunk's z in whole tiles. */
     float *w;               /* [channel][area][out] in the forward pass, [filter][area][in] in the backward pass */
     float *dw;              /* [channel][area][out], or [filter][row][run] from the winners */
@@ -34,6 +35,7 @@ typedef struct {
     float *bias;            /* [out], or its gradient */
     float *u, *du;          /* The transformed filters, and their gradient. */
     float *v, *m;           /* The transformed tiles of x and of z. */
+    float *lane_x, *lane_v; /* x and v of LANES images, with the example as the last axis. */
     float *patches;         /* [PATCHES][area][in] */
     float *terms, *winners; /* [filter][window]: one image's dy, and the winner of each pooling window. */
     int32_t *term_offsets, *window_offsets; /* Where the patches of one filter's terms, and of the windows, start. */
@@ -50,20 +52,36 @@ typedef struct {
     } at[MAX_TILES];
 } Tiles;
 
+INLINE bool has_border(const Plan *p) {
+    const Tensor *x = &p->layer->x;
+    return p->x_row != x->width * x->pixel || p->x_rows != x->height || p->x_image != x->example;
+}
+
+/* Where row r of a chunk's image n starts in x. */
+INLINE Index locate_row(const Plan *p, Index n, Index r) {
+    return n * p->x_image + (p->layer->window.top + r) * p->x_row + p->layer->window.left * p->in;
+}
+
 /* Apply the ReLU to one vector of z + bias, and store it at `at` in y. */
 INLINE void finish_pixel(const Layer *layer, Index at, Vec z) {
     prefetch(layer->y.values, at + AHEAD);
     store(layer->y.values + at, layer->has_relu ? relu(z) : z);
 }
 
-/* The same for the largest of four. As in PyTorch, the first wins a tie, and NaN is passed on. */
-INLINE void finish_window(const Layer *layer, Index at, Vec bias, Vec a, Vec b, Vec c, Vec d) {
-    Vec top = larger(b, a), bottom = larger(d, c);
-    Vec best = choose(either(has_nan(a, b), has_nan(c, d)), splat(NAN), larger(bottom, top));
-    finish_pixel(layer, at, add(best, bias));
-    if (!layer->saved) return;
+/* The largest of a window's four values. As in PyTorch, NaN is passed on. */
+INLINE Vec find_largest(Vec a, Vec b, Vec c, Vec d) {
+    return choose(either(has_nan(a, b), has_nan(c, d)), splat(NAN), larger(larger(d, c), larger(b, a)));
+}
+
+/* Its number. The first wins a tie. */
+INLINE Vec find_winner(Vec a, Vec b, Vec c, Vec d) {
     Vec upper = unless(at_most(b, a), splat(1)), lower = choose(above(d, c), splat(3), splat(2));
-    store(layer->saved + at, choose(above(bottom, top), lower, upper));
+    return choose(above(larger(d, c), larger(b, a)), lower, upper);
+}
+
+INLINE void finish_window(const Layer *layer, Index at, Vec bias, Vec a, Vec b, Vec c, Vec d) {
+    finish_pixel(layer, at, add(find_largest(a, b, c, d), bias));
+    if (layer->saved) store(layer->saved + at, find_winner(a, b, c, d));
 }
 
 /* Turn the band of z that starts at row `top` into y. */
@@ -80,6 +98,10 @@ void add_patches(const Plan *p, const float *terms, Index count, const float *x,
 
 void rows_prepare_forward(const Plan *plan);
 void rows_forward(const Plan *plan, Index first, Index count);
+
+bool has_few_filters(const Plan *p);
+/* Compute y for as many examples as fill whole vectors, and return their number. */
+Index few_filters_forward(const Plan *p, Index batch);
 
 void winograd_prepare_forward(const Plan *plan);
 void winograd_forward(const Plan *plan, Index first, Index count);

@@ -10,7 +10,8 @@ static Index list_terms(const Plan *p, float *restrict terms, const float *restr
     int32_t right = (int32_t)p->pixel_offsets[1], down = (int32_t)p->pixel_offsets[p->width];
     int32_t *restrict offsets = p->term_offsets;
     const int32_t *restrict starts = p->window_offsets;
-    Index windows = count_pixels(&p->layer->y), count = 0, active = 0;
+    Index windows = count_pixels(&p->layer->y), count = 0;
+    int32_t active = 0;
     FOR (i, windows) offsets[i] = starts[i] + ((int32_t)winners[i] & 1) * right + ((int32_t)winners[i] >> 1) * down;
     FOR (i, windows) active += terms[i] != 0;
     if ((windows - active) * p->layer->window.height * p->run < SORTING_COST * LANES * windows) return windows;
@@ -32,8 +33,9 @@ static float multiply_by_zero(const Plan *p, const float *x) {
     float lanes[LANES], total = 0;
     FOR_VECTORS (i, step) {
         Vec found = zero();
-        for (Index at = k->top * p->x_row + i; at < rows * p->x_row; at += step)
-            found = either(found, has_nan(zero(), mul(zero(), load(x + at))));
+        /* Two vectors at a time, from both ends. */
+        for (Index a = k->top * p->x_row + i, b = rows * p->x_row - step + i; a <= b; a += step, b -= step)
+            found = either(found, has_nan(mul(zero(), load(x + a)), mul(zero(), load(x + b))));
         store(lanes, choose(found, splat(NAN), zero()));
         FOR (lane, p->in % LANES ? LANES : least(LANES, p->channels - i)) total += lanes[lane];
     }
@@ -47,8 +49,9 @@ void winners_add_weight_gradient(const Plan *p, Index first, Index count) {
         FOR (r, y.height)
             FOR (c, y.width) p->window_offsets[r * y.width + c] = (int32_t)p->pixel_offsets[2 * (r * p->width + c)];
     FOR (n, count) {
-        transpose(windows, p->filters, gradient_of(&y, first + n), y.pixel, p->terms, row, true);
-        transpose(windows, p->filters, p->layer->saved + (first + n) * y.example, y.pixel, p->winners, row, true);
+        /* Whole vectors are faster to transpose. */
+        transpose(windows, p->out, gradient_of(&y, first + n), y.pixel, p->terms, row, true);
+        transpose(windows, p->out, p->layer->saved + (first + n) * y.example, y.pixel, p->winners, row, true);
         const float *x = p->x + n * p->x_image;
         /* A skipped patch must not hide an infinite input. */
         float skipped = multiply_by_zero(p, x);

@@ -28,14 +28,24 @@ void undo_relu(const Layer *layer, Index n) {
 
 /* The same for a convolution, and then dbias [filter] += the sum of that gradient over the pixels. */
 void undo_relu_and_sum_bias(const Layer *layer, Index n, float *dbias) {
-    undo_relu(layer, n);
-    if (!layer->bias) return;
     const Tensor y = layer->y;
+    bool has_relu = layer->has_relu;
+    if (!layer->bias) {
+        undo_relu(layer, n);
+        return;
+    }
     FOR (r, y.height)
         FOR_VECTORS (f, y.pixel) {
-            const float *dy = gradient_of(&y, n) + r * y.width * y.pixel + f;
             Vec sum = zero();
-            FOR (c, y.width) sum = add(sum, load(dy + c * y.pixel));
+            FOR (c, y.width) {
+                Index at = n * y.example + (r * y.width + c) * y.pixel + f;
+                Vec dy = load(y.gradient + at);
+                if (has_relu) {
+                    dy = relu_gradient(load(y.values + at), dy);
+                    store(y.gradient + at, dy);
+                }
+                sum = add(sum, dy);
+            }
             add_to(dbias + f, sum);
         }
 }

@@ -4,17 +4,27 @@
 enum { LINE_BYTES = 64, PAGE_BYTES = 4096 };
 enum { DOWN, RIGHT, MIRRORS, MOVE_SIZE };
 
+/* This has the bits of a division by 255 for every byte, and leaves the divider to the standardization. */
+INLINE float scale_byte(uint8_t byte) {
+    const float high = 1 / 255.F, low = (float)(1 / 255. - high);
+    return fmaf(byte, high, (float)byte * low);
+}
+
 static void standardize(const Examples *examples, Index row, Index size, float *restrict to) {
+    const float *mean = examples->mean, *deviation = examples->deviation;
     float divisor = (float)examples->divisor;
     if (examples->has_bytes) {
         const uint8_t *restrict from = (const uint8_t *)examples->x + row * size;
+        if (mean && divisor == 255) {
+            FOR (i, size) to[i] = (scale_byte(from[i]) - mean[i]) / deviation[i];
+            return;
+        }
         FOR (i, size) to[i] = (float)from[i] / divisor;
     } else {
         copy(to, (const float *)examples->x + row * size, size);
         if (divisor != 1)
             FOR (i, size) to[i] /= divisor;
     }
-    const float *mean = examples->mean, *deviation = examples->deviation;
     if (mean)
         FOR (i, size) to[i] = (to[i] - mean[i]) / deviation[i];
 }
@@ -48,17 +58,26 @@ static void augment(const Call *call, Index number, float *image) {
     }
 }
 
-/* The dataset [example][channel][row][column] -> the input [batch][feature], in the same order */
-void load_examples(const Call *call) {
+static const float *read_example(const Call *call, Index n, float *to) {
     const Examples *examples = &call->examples;
     Index size = call->input.channels, bytes = examples->has_bytes ? size : size * (Index)sizeof(float);
+    Index number = call->first + n, row = examples->rows ? examples->rows[number] : number;
+    if (examples->rows && n + 1 < call->batch) {
+        const char *next = (const char *)examples->x + examples->rows[number + 1] * bytes;
+        for (Index i = 0; i < least(bytes, PAGE_BYTES); i += LINE_BYTES) __builtin_prefetch(next + i);
+    }
+    bool is_ready = !examples->has_bytes && examples->divisor == 1 && !examples->mean && !examples->augmentations;
+    if (is_ready && call->loads_images) return (const float *)examples->x + row * size;
+    standardize(examples, row, size, to);
+    augment(call, number, to);
+    return to;
+}
+
+/* The dataset [example][channel][row][column] -> the input [batch][feature] in the same order, or the first image */
+void load_examples(const Call *call) {
+    const Tensor *image = &call->layers[0].y;
     FOR (n, call->batch) {
-        Index number = call->first + n;
-        if (examples->rows && n + 1 < call->batch) {
-            const char *next = (const char *)examples->x + examples->rows[number + 1] * bytes;
-            for (Index i = 0; i < least(bytes, PAGE_BYTES); i += LINE_BYTES) __builtin_prefetch(next + i);
-        }
-        standardize(examples, examples->rows ? examples->rows[number] : number, size, values_of(&call->input, n));
-        augment(call, number, values_of(&call->input, n));
+        if (call->loads_images) to_image(image, read_example(call, n, call->input.values), values_of(image, n));
+        else read_example(call, n, values_of(&call->input, n));
     }
 }

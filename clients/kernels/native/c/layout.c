@@ -8,7 +8,7 @@ INLINE void interleave(Index channels, Index pixels, const float *restrict flat,
 }
 
 /* [channel][pixel] -> [pixel][channel] */
-static void to_image(const Tensor *shape, const float *flat, float *image) {
+void to_image(const Tensor *shape, const float *flat, float *image) {
     Index pixels = count_pixels(shape);
     if (shape->pixel == 1) copy(image, flat, pixels);
     else if (shape->pixel == 3) interleave(3, pixels, flat, image);

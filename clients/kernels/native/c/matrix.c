@@ -65,12 +65,13 @@ INLINE void transpose_tile(Index rows, Index columns, Index lanes, const float *
 }
 
 void transpose(Index rows, Index columns, const float *from, Index from_row, float *to, Index to_row, bool pads) {
-    FOR_VECTORS (i, rows)
-        FOR_VECTORS (j, columns) {
-            const float *source = from + i * from_row + j;
-            float *target = to + j * to_row + i;
-            if (i + LANES <= rows && j + LANES <= columns)
-                transpose_tile(LANES, LANES, LANES, source, from_row, target, to_row);
-            else transpose_tile(rows - i, columns - j, pads ? LANES : rows - i, source, from_row, target, to_row);
-        }
+    /* In a loop of their own, the whole tiles keep their addresses in registers. */
+    Index whole_rows = rows / LANES * LANES, whole_columns = columns / LANES * LANES;
+    FOR_VECTORS (i, whole_rows)
+        FOR_VECTORS (j, whole_columns)
+            transpose_tile(LANES, LANES, LANES, from + i * from_row + j, from_row, to + j * to_row + i, to_row);
+    for (Index i = whole_columns < columns ? 0 : whole_rows; i < rows; i += LANES)
+        for (Index j = i < whole_rows ? whole_columns : 0; j < columns; j += LANES)
+            transpose_tile(rows - i, columns - j, pads ? LANES : rows - i, from + i * from_row + j, from_row,
+                           to + j * to_row + i, to_row);
 }

@@ -4,7 +4,7 @@
 #include "wide.h"
 
 typedef enum { STRIDED, GATHERED, DESCENDING } Form;
-enum { MAX_ROWS = 8, MAX_VECTORS = 3 };
+enum { MAX_ROWS = 9, MAX_VECTORS = 3 };
 
 typedef struct {
     Index first_row, end_row, first_column, end_column;
@@ -91,10 +91,10 @@ typedef void BlockProduct(const Product *, Block);
 
 // clang-format off
 #define NARROW_TILES(X) \
-    X(1, 1) X(2, 1) X(3, 1) X(4, 1) X(5, 1) X(6, 1) X(7, 1) X(8, 1) \
+    X(1, 1) X(2, 1) X(3, 1) X(4, 1) X(5, 1) X(6, 1) X(7, 1) X(8, 1) X(9, 1) \
     X(1, 2) X(2, 2) X(3, 2) X(4, 2) X(5, 2) X(6, 2) \
     X(1, 3) X(2, 3) X(3, 3) X(4, 3)
-/* There are 16 narrow registers, and 32 wide ones. More than eight rows would exhaust the registers for addresses. */
+/* There are 16 narrow registers, and 32 wide ones. More than nine rows would exhaust the registers for addresses. */
 #ifdef FEDSIM_WIDE
 enum { ROWS_OF_PAIRS = 8, ROWS_OF_TRIPLES = 6 };
 #define TILES(X) NARROW_TILES(X) X(7, 2) X(8, 2) X(5, 3) X(6, 3)

@@ -58,7 +58,8 @@ Index fedsim_scratch_size(const Call *call) {
 
 void fedsim_forward(Call *call) {
     load_examples(call);
-    FOR (l, call->num_layers) PASSES[call->layers[l].kind].forward(call, call->layers + l);
+    for (Index l = call->loads_images; l < call->num_layers; l++)
+        PASSES[call->layers[l].kind].forward(call, call->layers + l);
 }
 
 static void add_to_total(const Tensor t, Index batch) {

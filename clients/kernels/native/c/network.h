@@ -118,6 +118,7 @@ typedef struct {
     const Parameter *parameters;
     Index num_layers, num_parameters;
     Tensor input;
+    Index loads_images; /* Only a first layer TO_IMAGE reads the input, so loading does its work, within the cache. */
     float *scratch;
 
     Examples examples;
@@ -150,6 +151,7 @@ EXPORT int fedsim_is_portable(void);
 EXPORT void fedsim_update_moments(const Adam *adam);
 EXPORT void fedsim_take_adam_step(const Adam *adam);
 EXPORT double fedsim_sum_squares(const float *x, Index count);
+EXPORT double fedsim_sum_products(const float *x, const float *y, Index count);
 EXPORT void fedsim_add_rows(double *sum, const double *w, const float *const *rows, Index count, Index first,
                             Index end);
 EXPORT void fedsim_weighted_sums(double *sums, const double *weights, const float *const *rows, Index num_sums,
@@ -192,6 +194,7 @@ ScratchSize dense_scratch_size, convolution_scratch_size, norm_scratch_size, dro
 ScratchSize pointwise_scratch_size, depthwise_scratch_size, grouped_scratch_size;
 
 void load_examples(const Call *call);
+void to_image(const Tensor *shape, const float *flat, float *image);
 void add_bias_and_apply_relu(const Call *call, const Layer *layer, float *y, Index pixels);
 void undo_relu(const Layer *layer, Index n);
 void undo_relu_and_sum_bias(const Layer *layer, Index n, float *dbias);
