@@ -261,6 +261,8 @@ def reproduce(
     runs = study.predict_runs((lambda _: None) if overwrite else journal.look_up, card.last)
     if added and not overwrite:
         journal.explain_quoting([run for run in runs if run.entry not in added])
+    if not overwrite:
+        journal.explain_unused_records(runs)
     cores = min(parallel or 10**6, count_usable_cores())
     journal.announce(runs, _estimate_round_s(path, plain, quick), cores, overwrite=overwrite)
     for run in {run.entry: run for run in added_runs}.values():

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from math import nan
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.metrics.event_json import to_json_types
+from fedsim.metrics.sampling_summary import get_section
 from fedsim.system.files import atomic_write, reporting_disk_errors
 
 RECORDS_FILE = "runs.jsonl"
@@ -58,6 +60,13 @@ class RunRecord:
     def key(self) -> RecordKey:
         """What a planned run must share with this one to be replaced by it."""
         return self.setting, self.entry, self.protocol, self.data
+
+    @property
+    def step_variance(self) -> float:
+        """The mean of `sampling_variance` times the squared server rate. NaN if that is not the step's variance."""
+        estimate = get_section(self.summary)
+        mean = None if self.exit_code or "server_optimizer" in estimate else estimate.get("scaled_mean")
+        return nan if mean is None else float(mean)
 
     def as_result(self, folder: Path) -> RunResult:
         """Return the result of the run. `folder` only names it."""

@@ -287,6 +287,7 @@ def _join(label: str, setting: str) -> str:
 def _describe_record(record: RunRecord) -> dict[str, Any]:
     fields = {name: value for name, value in vars(record).items() if name not in ("summary", "curves", "exit_code")}
     return fields | {
+        "step_variance": record.step_variance,
         "version": record.summary.get("versions", {}).get("fedsim", ""),
         "processor": record.summary.get("machine", {}).get("processor", ""),
     }

@@ -19,7 +19,9 @@ from fedsim.analysis.paired_statistics import (
 from fedsim.analysis.paper_table import escape_latex, fit_tabular_to_line
 from fedsim.analysis.run_result import NOT_RUN, SUCCESS_STATUSES
 from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval, format_number
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import get_display_name, get_metric_or_placeholder
+from fedsim.metrics.sampling_summary import get_section
 from fedsim.scenario.card import BYTES_SENT, BYTES_STORED, Card
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, RoundSelector
 
@@ -83,7 +85,7 @@ def build_difference_tables(card: Card, comparisons: dict[str, Comparison]) -> I
     """Yield the paired differences of the columns for which the main table has only a mean and its interval."""
     baseline = next(iter(comparisons.values())).baseline
     for metric in card.columns[1:]:
-        if metric not in card.metrics or metric.startswith("probe_"):
+        if metric not in card.metrics or metric.startswith(("probe_", SAMPLING_VARIANCE)):
             continue
         columns = {}
         for setting, comparison in comparisons.items():
@@ -133,6 +135,8 @@ def _format_cell(comparison: Comparison, column: str, label: str, records: Seque
     if column in (BYTES_SENT, BYTES_STORED):
         totals = [record.totals.get(column, nan) for record in records if not record.exit_code]
         return format_number(compute_t_confidence_interval(totals).mean / 1e6, ",.1f")
+    if column == SAMPLING_VARIANCE and any(get_section(record.summary) for record in records):
+        return format_number(compute_t_confidence_interval([record.step_variance for record in records]).mean, ".2g")
     interval = compute_t_confidence_interval(read_values(comparison, column, label))
     return format_number(interval.mean, ".2g") if column.startswith("probe_") else format_mean_with_interval(interval)
 

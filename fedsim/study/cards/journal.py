@@ -69,6 +69,7 @@ class CardJournal:
         self._files = {path: read_records(path) for path in (folder / RECORDS_FILE, file) if path is not None}
         self._own = self._files[folder / RECORDS_FILE]
         self._quotable = {} if file is None else dict(self._files[file])
+        self._file = file
         self._shipped: dict[RecordKey, RunRecord] = {}
 
     def read_shipped(self, file: Path) -> None:
@@ -102,6 +103,17 @@ class CardJournal:
             self.report(f"quoting {quoted} runs of the baselines from the shipped results")
         for reason, count in reasons.items():
             self.report(f"training {count} runs of the baselines, unless they have finished here: {reason}")
+
+    def explain_unused_records(self, runs: Sequence[PlannedRun]) -> None:
+        """Say how many records in `file` are of other runs than the card's."""
+        if self._file is None or not (records := self._files[self._file]):
+            return
+        protocols = set(map(hash_protocol, runs))
+        if count := sum(record.protocol not in protocols for record in records.values()):
+            self.report(
+                f"{self._file}: {count} of its {len(records)} runs have another protocol or seed; they stay in the "
+                "file, but are not used"
+            )
 
     def announce(self, runs: Sequence[PlannedRun], round_s: float, cores: int, *, overwrite: bool) -> None:
         """Report the expected time, given the seconds that a round takes on one core."""

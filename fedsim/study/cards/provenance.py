@@ -19,7 +19,9 @@ from fedsim.analysis.run_set import get_global_model_metric
 from fedsim.core import ClientData
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.state_serialization import flatten_state
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import MAIN_METRICS
+from fedsim.metrics.sampling_summary import get_section
 from fedsim.scenario import Scenario, replace_paths_with_hashes
 from fedsim.scenario.card import BYTES_SENT, BYTES_STORED, Card
 from fedsim.study.run_execution import PlannedRun, SequentialScenarioRunner
@@ -112,6 +114,12 @@ def describe_run(
     if run.trial is None and BYTES_STORED in card.columns:
         totals[BYTES_STORED] = _count_stored_bytes(run, loader.load_data(run.scenario, run.inputs))
     summary = {name: result.summary[name] for name in _SUMMARY_KEYS if name in result.summary}
+    if estimate := get_section(result.summary):
+        summary[SAMPLING_VARIANCE] = estimate
+        # The curve has every round, and a column needs only its mean.
+        judged = {part.metric for part in (*card.claims, *card.published, card.target, card.tune) if part is not None}
+        if SAMPLING_VARIANCE not in (*judged, card.shown_columns[0]):
+            shown.discard(SAMPLING_VARIANCE)
     summary["final"] = {name: value for name, value in result.final.items() if name in shown}
     setting, entry, protocol, data = key
     return RunRecord(
