@@ -21,10 +21,10 @@ from fedsim.clients.gossip.state import GossipSettings
 from fedsim.clients.personal.trainer import find_full_model_trainer
 from fedsim.core.codec import VALUE_BYTES
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.engine.experiment.personal_evaluation import PersonalEvaluation
 from fedsim.engine.gossip.metrics import build_node_vectors, compute_evaluation_metrics, compute_gossip_metrics
 from fedsim.engine.gossip.traffic import MOMENT_BYTES, MessageCounts, MessageSizes, compute_round_seconds, count_bytes
 from fedsim.engine.round.loop import CompletedRound, Evaluation, RoundLoop
+from fedsim.engine.round.personal_evaluation import PersonalEvaluation
 from fedsim.engine.round.plugin_metrics import PluginMetrics
 from fedsim.metrics.events import Notice
 from fedsim.participation.simulator import RoundAttendance

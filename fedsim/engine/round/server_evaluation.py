@@ -7,8 +7,8 @@ from time import perf_counter
 
 from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import EvaluationOnWorkers
-from fedsim.engine.experiment.personal_evaluation import PersonalEvaluation
 from fedsim.engine.round.loop import AnyRoundLoop, Evaluation, PendingEvaluation
+from fedsim.engine.round.personal_evaluation import PersonalEvaluation
 from fedsim.engine.round.plugin_metrics import PluginMetrics
 from fedsim.metrics.events import Notice
 from fedsim.server.base import ServerStrategy
