@@ -59,12 +59,15 @@ def main() -> None:
     parser.add_argument("--first", type=Path, required=True, help="a checkout of the other version")
     parser.add_argument("--workloads", nargs="+", default=["W1", "W3"], choices=[*WORKLOADS])
     parser.add_argument("--turns", type=int, default=30)
+    parser.add_argument("--no-variance", action="store_true", help="set evaluate.update_variance to false")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         for name in options.workloads:
             workload = WORKLOADS[name]
             data = workload.write(Path(folder) / f"{name}.npz")
             mapping = workload.scenario(data, ROUNDS[name] + 3, {"kind": "serial", "nodes": 4})
+            if options.no_variance:
+                mapping["evaluate"]["update_variance"] = False
             with start(options.first, mapping) as first, start(HERE, mapping) as here:
                 turns = np.array([[take_turn(first), take_turn(here)] for _ in range(options.turns)])
             before, now = 1000 * np.median(turns[:, :, 0], axis=0)

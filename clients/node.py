@@ -1,5 +1,7 @@
 """A node is a fixed group of clients. It trains those that take part in a round and sends the server only sums.
 
+A *trial* is a task that runs ahead and stores nothing. A task's `offline` clients train but send nothing.
+
 On a GPU, the updates, stored vectors and running sums are GPU arrays with NumPy's interface. The code is the same, and
 only the finished sums are copied to the CPU.
 """
@@ -17,7 +19,6 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.device_arrays import CPU, TrainingDevice
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.kernels import LaneResult
@@ -135,7 +136,6 @@ class Node:
         if task.is_trial:
             task = replace(task, sums={**task.sums, TRIAL_ROWS: RowBlocks(of=TRIAL_ROWS)}, offline=None)
         hooks = ClientHookRunner(self.hooks, task, self.trainer, self.store, entries, **rounds)
-        states = self.store.states
         delivery = UpdateValidatingTrainer(
             self.trainer,
             self.faults,
@@ -144,7 +144,7 @@ class Node:
             task.round,
             timeout_s=self.timeout_s,
             known_failures=task.crashed,
-            custom_inputs=None if states is None else CustomTrainingInputs(states.current, task.instructions.shared),
+            custom_inputs=self.store.read_training_inputs(task.instructions.shared),
             build_adjustments=hooks.adjuster,
             zeroes_nonfinite=self.hooks.zeroes_nonfinite_updates or self.trainer.work.tolerates_nonfinite,
             trained_lanes=self.trained_lanes,
@@ -251,12 +251,13 @@ class ReplyParts:
 
     task: Task
     sums: RunningSums
+    delivery: UpdateValidatingTrainer
     kept: list[LaneResult] | None
     scalars: list[npt.NDArray[np.float32]] = field(default_factory=list)
 
     def add(self, lane: LaneResult, vectors: Mapping[str, Rows]) -> None:
         """Add what the clients of a lane send."""
-        self.sums.add(lane, vectors)
+        self.sums.add(lane, vectors, self.delivery.squares)
         if self.kept is not None:
             self.kept.append(lane.select_clients(np.arange(len(lane.clients))))
         if lane.scalars is not None and not self.task.instructions.skips_communication:
@@ -265,7 +266,7 @@ class ReplyParts:
 
 @dataclass
 class PreparedTrainingTask:
-    """A task whose clients are ready to train."""
+    """A task whose clients are ready to train. `delivery` trains them, and drops the invalid updates."""
 
     node: Node
     task: Task
@@ -283,7 +284,7 @@ class PreparedTrainingTask:
         keeps_lanes = self.task.is_trial and self.hooks.start_rounds is None and self.node.store.states is None
         kernel = self.node.trainer.kernel_choice.sums
         sums = RunningSums(self.hooks, kernel.add_rows, kernel.multiply_rows)
-        return ReplyParts(self.task, sums, [] if keeps_lanes else None)
+        return ReplyParts(self.task, sums, self.delivery, [] if keeps_lanes else None)
 
     def add_next_lanes(self, count: int) -> None:
         """Add the next `count` lanes to the reply, so that their updates can be freed before the task ends."""

@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients.custom.client_states import ClientStateStore
+from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.device_arrays import CPU, TrainingDevice
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
@@ -120,6 +121,10 @@ class ClientStore:
 
     def __contains__(self, name: str) -> bool:
         return name in self.memories
+
+    def read_training_inputs(self, shared: Mapping[str, Rows]) -> CustomTrainingInputs | None:
+        """Return what a custom training loop gets besides the model, if the run has one."""
+        return None if self.states is None else CustomTrainingInputs(self.states.current, shared)
 
     def has_stored(self, name: str, clients: Ids) -> npt.NDArray[np.bool_]:
         """Return which of the clients have stored this array."""

@@ -81,6 +81,8 @@ class UpdateValidatingTrainer:
     build_adjustments: Callable[[Ids], TrainingAdjustments] | None = field(default=None, kw_only=True)
     zeroes_nonfinite: bool = field(default=False, kw_only=True)
     trained_lanes: TrainedLanes | None = field(default=None, kw_only=True)
+    squares: Vector | None = field(default=None, init=False)
+    """The squared norms of the updates in the lane that was yielded last."""
     _train_s: float = field(default=0.0, init=False)
     _nan_clients: Ids | None = field(default=None, init=False)
     _failures: list[Failure] = field(default_factory=list, init=False)
@@ -237,6 +239,7 @@ class UpdateValidatingTrainer:
         if lane.buffers is not None or not isfinite(square):
             lane, squares = self._keep_finite_updates(lane, squares)
             square = float(squares.sum())
+        self.squares = squares
         statistics = self._statistics
         statistics["clients"] += len(lane.clients)
         statistics["examples"] += sum(lane.examples.tolist())

@@ -131,6 +131,7 @@ class FedStale(Rule[FedStaleState]):
         if state.betas is not None:
             betas, v = step_per_client(state.betas, cohort, sums, self._largest_beta)
             return replace(state, inverse=inverse, betas=betas), v
+        # v = beta H + sum_S (a_i / p_i) (delta_i - beta h_i), with the H of the last round
         v = sums["update"] + self._get_beta(state) * state.mean
         mean = state.mean + sums["innovation"]
         auto = state.auto

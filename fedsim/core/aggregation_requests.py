@@ -74,6 +74,7 @@ class ClientBatchVectors:
     clients : the clients' ids (C,).
     add_rows : a faster `add_weighted_rows`, if there is one.
     multiply_rows : a faster `compute_inner_products`, if there is one.
+    squares : the squared norms of the updates (C,), if they are known.
     """
 
     positions: Mapping[SumScope, _Ids]
@@ -83,6 +84,7 @@ class ClientBatchVectors:
     clients: _Ids
     add_rows: AddRows | None = None
     multiply_rows: MultiplyRows | None = None
+    squares: Vector | None = None
 
 
 class _AggregationRequest:
@@ -653,7 +655,7 @@ class SquaredNorms(_AggregationRequest):
         multiply = terms.multiply_rows or compute_inner_products
         places, deltas = terms.positions["cohort"], terms.vectors[DELTA]
         fresh = self.fresh[places]
-        squares = fresh * fresh * multiply(deltas, deltas)
+        squares = fresh * fresh * (multiply(deltas, deltas) if terms.squares is None else terms.squares)
         if self.stale is not None and DELTA in terms.memories:
             known, stored = terms.memories[DELTA]
             if len(known):

@@ -103,6 +103,7 @@ class ClientHookRunner:
         self._current = _Lane(task.clients)
         self._entries = list(self._bind(hooks.entries if entries is None else entries))
         self._calls = [CheckedHook(entry, hooks, task) if entry.is_custom else entry.hook for entry in self._entries]
+        self.may_change_updates = bool(self._entries)
         self.sum_filters = [hook.filter_terms for hook in self._calls if isinstance(hook, BuiltInHook)]
 
     def _bind(self, entries: Sequence[DeclaredHook]) -> Iterator[DeclaredHook]:

@@ -39,8 +39,8 @@ class RunningSums:
         self._totals: dict[str, Total] = dict.fromkeys(run.task.sums)
         self._delivered: list[Ids] = []
 
-    def add(self, lane: TrainedLane, vectors: Mapping[str, Rows]) -> None:
-        """Add what the clients of a lane send."""
+    def add(self, lane: TrainedLane, vectors: Mapping[str, Rows], squares: Vector | None = None) -> None:
+        """Add what the clients of a lane send. `squares` are the squared norms of the updates before the hooks."""
         run, task, store, clients = self._run, self._run.task, self._run.store, lane.clients
         self._delivered.append(clients)
         flat = dict(vectors)
@@ -66,8 +66,10 @@ class RunningSums:
         positions: dict[SumScope, Ids] = {"cohort": task.clients.searchsorted(clients)}
         if task.all_clients is not None:
             positions["all memories"] = task.all_clients.searchsorted(clients)
+        if run.may_change_updates:
+            squares = None
         all_terms = ClientBatchVectors(
-            positions, flat, memories, round_to_storage, clients, self._add_rows, self._multiply_rows
+            positions, flat, memories, round_to_storage, clients, self._add_rows, self._multiply_rows, squares
         )
         for name, request in task.sums.items():
             terms = all_terms

@@ -24,7 +24,6 @@ from fedsim.core.contracts import Ids, Parameters
 from fedsim.engine.gossip.metrics import build_node_vectors, compute_evaluation_metrics, compute_gossip_metrics
 from fedsim.engine.gossip.traffic import MOMENT_BYTES, MessageCounts, MessageSizes, compute_round_seconds, count_bytes
 from fedsim.engine.round.loop import CompletedRound, Evaluation, RoundLoop
-from fedsim.engine.round.personal_evaluation import PersonalEvaluation
 from fedsim.engine.round.plugin_metrics import PluginMetrics
 from fedsim.metrics.events import Notice
 from fedsim.participation.simulator import RoundAttendance
@@ -79,10 +78,6 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
             compressed=vectors * int(account.count_compressed_bytes(np.array([size]))[0]),
             fixed=account.layout.buffers.nbytes + MOMENT_BYTES * len(self._tensors.names) * settings.restores_variance,
         )
-
-    @cached_property
-    def _personal_evaluation(self) -> PersonalEvaluation:
-        return PersonalEvaluation(self.experiment, self.grid)
 
     @cached_property
     def _plugin_metrics(self) -> PluginMetrics:
@@ -172,9 +167,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         if experiment.evaluation_hooks:
             values |= self._run_evaluation_hooks(round, mean)
         if per_client is not None:
-            if round == 0:
-                self._personal_evaluation.warn_about_missing_test_examples()
-            own = self._personal_evaluation.collect_scores([(OWN_MODELS, None)], round, None)
+            own = self.score_clients(round, [(OWN_MODELS, None)])
             statistics, scores = per_client.evaluate([(mean, None)], round, None, self.progress.last_seen, own)
             values |= statistics
             vectors |= scores.to_named_arrays()

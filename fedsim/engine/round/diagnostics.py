@@ -1,4 +1,4 @@
-"""Features that only add metrics: the probe, the audit of stored vectors, staleness, and the user's own."""
+"""Features that only record: the probe, the audit of stored vectors, scalars, staleness, and the user's metrics."""
 
 from __future__ import annotations
 
@@ -73,6 +73,18 @@ class AuditMemory(RoundFeature):
             metric = "memory_drift" if name == DELTA else "control_drift"
             drift = float(np.linalg.norm(mean - loop.grid.recompute_stored_update_sum(weights, name)))
             record.values[metric] = max(drift, record.values.get(metric, 0.0))
+
+
+@dataclass
+class RecordScalars(RoundFeature):
+    """Writes the numbers that clients send in place of an update."""
+
+    loop: ServerLoop
+
+    def after_step(self, record: RoundRecord) -> None:
+        replies = [reply for reply in record.outcome.replies if reply.scalars]
+        if scalars := [pair for reply in replies for pair in zip(reply.clients.tolist(), reply.scalars, strict=False)]:
+            self.loop.csv.scalars.add(record.number, scalars)
 
 
 @dataclass

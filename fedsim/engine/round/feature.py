@@ -15,6 +15,7 @@ from fedsim.core.state_serialization import SAVED_AS
 # `fedsim.run` imports the callbacks before its fork server starts, which must precede PyTorch.
 if TYPE_CHECKING:
     from fedsim.backends.grid import RoundWork
+    from fedsim.engine.experiment.client_evaluation import ServerModels
     from fedsim.participation.simulator import RoundAttendance
 
 ProgressT = TypeVar("ProgressT")
@@ -81,6 +82,9 @@ class RoundFeature:
     def before_evaluation(self, round: int) -> dict[str, float]:
         """Return metrics to report with the evaluation, which may end after later rounds."""
         return {}
+
+    def score_clients(self, round: int, models: ServerModels) -> Any:
+        """Return scores that only the nodes can compute, for the evaluation of each client, or None."""
 
     def after_evaluation(self, round: int, values: dict[str, float]) -> None:
         """See an evaluation's metrics, or remove some before they are reported."""

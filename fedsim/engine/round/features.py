@@ -6,10 +6,11 @@ from collections.abc import Iterator, Sequence
 
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.clock_drift import ClockDrift
-from fedsim.engine.round.diagnostics import AuditMemory, CustomMetrics, Probe, ReportStaleness
+from fedsim.engine.round.diagnostics import AuditMemory, CustomMetrics, Probe, RecordScalars, ReportStaleness
 from fedsim.engine.round.early_stopping import StopConditions
 from fedsim.engine.round.feature import RoundFeature
 from fedsim.engine.round.loop import AnyRoundLoop
+from fedsim.engine.round.personal_evaluation import PersonalEvaluation
 from fedsim.engine.round.privacy import PrivacyAccount
 from fedsim.engine.round.robustness import Robustness
 from fedsim.engine.round.selection import RunSelection
@@ -25,6 +26,7 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
     if isinstance(loop, ServerLoop):
         if probe := experiment.create_bias_variance_probe():
             yield Probe(loop, probe)
+        yield RecordScalars(loop)
         yield RunSelection(loop)
         yield Robustness(loop)
         yield StepWarnings(loop)
@@ -32,6 +34,7 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
             yield ReportStaleness(loop)
         if scenario.memory.audit is not None:
             yield AuditMemory(loop, scenario.memory.audit)
+    yield PersonalEvaluation(loop)
     yield PauseReporter(loop)
     yield ClockDrift.create(scenario)
     if experiment.privacy_ledger is not None:

@@ -29,6 +29,7 @@ from fedsim.core import ClientError, Cohort, Failure, NonFiniteError
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import BATCH_OF_ONE_ADVICE
 from fedsim.engine.experiment import Experiment
+from fedsim.engine.experiment.client_evaluation import ServerModels
 from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
 from fedsim.engine.round.pausable_training import PendingRound, Suspendable
 from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone, Vectors
@@ -255,6 +256,10 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     @abstractmethod
     def evaluate(self, round: int) -> PendingEvaluation:
         """Evaluate the model, at once or while the next round trains."""
+
+    def score_clients(self, round: int, models: ServerModels) -> Any:
+        """Return what a feature has scored on the nodes, or None."""
+        return next(filter(None, (feature.score_clients(round, models) for feature in self.features)), None)
 
     def report_background_evaluations(self, *, wait: bool) -> None:
         """Report the evaluations that have finished, in the order of their rounds. With `wait`, wait for all."""

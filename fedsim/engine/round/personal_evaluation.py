@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
-from fedsim.backends.grid import NodeGrid
 from fedsim.clients.client_evaluation import select_client_test_data
 from fedsim.core import Cohort
 from fedsim.engine.experiment.client_evaluation import PersonalScores, ServerModels
-from fedsim.engine.experiment.components import Experiment
+from fedsim.engine.round.feature import RoundFeature
+from fedsim.engine.round.loop import AnyRoundLoop
+from fedsim.engine.round.server_loop import ServerLoop
+from fedsim.metrics.events import Notice
 from fedsim.server.base import ServerState
 
 log = logging.getLogger(__name__)
@@ -22,16 +23,20 @@ INCOMPLETE_MODEL_WARNING = (
 )
 
 
-@dataclass
-class PersonalEvaluation:
-    """Asks the workers to evaluate their clients' personal models between two rounds, and collects the scores."""
+class PersonalEvaluation(RoundFeature):
+    """Asks the nodes to evaluate their clients' personal models between two rounds."""
 
-    experiment: Experiment
-    grid: NodeGrid
-    _warned: bool = False
+    def __init__(self, loop: AnyRoundLoop) -> None:
+        self.loop = loop
+        self.experiment = loop.experiment
+        self._warned = False
 
-    def collect_scores(self, models: ServerModels, round: int, server: ServerState | None) -> PersonalScores | None:
-        """Score the personal models on top of the server's `models`, or return None if the run needs no scores."""
+    def score_clients(self, round: int, models: ServerModels) -> PersonalScores | None:
+        server = self.loop.progress.server if isinstance(self.loop, ServerLoop) else None
+        if round == 0:
+            self.warn_about_missing_test_examples()
+            if server is not None and (text := self.explain_missing_private_parameters()):
+                self.loop.emit(Notice(run=self.loop.run_id, round=0, kind="evaluation", text=text))
         per_client, work = self.experiment.client_evaluation, self.experiment.scenario.client.work
         if per_client is None:
             return None
@@ -42,7 +47,7 @@ class PersonalEvaluation:
         )
         if not (per_client.has_personal_models or per_client.evaluates_last_trained or may_warn):
             return None
-        clients, count = per_client.evaluator.clients, self.grid.num_nodes
+        clients, count = per_client.evaluator.clients, self.loop.grid.num_nodes
         scores = PersonalScores(np.zeros(len(clients), bool), *np.full((2, len(clients)), np.nan))
         # Remote calls carry only plain values, so the nodes rebuild the settings of fine-tuning.
         tuning = per_client.evaluator.fine_tuning
@@ -53,7 +58,7 @@ class PersonalEvaluation:
             uses = np.ones(len(clients), bool) if members is None else np.isin(clients, members)
             positions = {node: np.flatnonzero(uses & (clients % count == node)) for node in range(count)}
             calls = {node: (params, clients[indices], *settings) for node, indices in positions.items() if len(indices)}
-            for node, answer in self.grid.call_nodes("evaluate_clients", calls).items():
+            for node, answer in self.loop.grid.call_nodes("evaluate_clients", calls).items():
                 for name, values in answer.items():
                     getattr(scores, name)[positions[node]] = values
         if may_warn and scores.has_state.any():

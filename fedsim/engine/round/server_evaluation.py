@@ -8,9 +8,7 @@ from time import perf_counter
 from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import EvaluationOnWorkers
 from fedsim.engine.round.loop import AnyRoundLoop, Evaluation, PendingEvaluation
-from fedsim.engine.round.personal_evaluation import PersonalEvaluation
 from fedsim.engine.round.plugin_metrics import PluginMetrics
-from fedsim.metrics.events import Notice
 from fedsim.server.base import ServerStrategy
 
 
@@ -25,7 +23,6 @@ class ServerEvaluation:
         self._metrics = metrics
         self._executor = executor
         self._hosts = EvaluationOnWorkers(loop.experiment, loop.grid)
-        self._personal = PersonalEvaluation(loop.experiment, loop.grid)
         self._last_end = perf_counter()
 
     def begin(self, round: int, for_summary: dict[str, float]) -> PendingEvaluation:
@@ -39,13 +36,9 @@ class ServerEvaluation:
         # The rounds up to the next evaluation will take about as long as those since the last one.
         background_s = perf_counter() - self._last_end if can_overlap else 0.0
         run = self._hosts.run if self._hosts.should_evaluate_on_hosts(background_s) else None
-        if round == 0:
-            self._personal.warn_about_missing_test_examples()
-            if text := self._personal.explain_missing_private_parameters():
-                loop.emit(Notice(run=loop.run_id, round=0, kind="evaluation", text=text))
         # The clients' state changes in the next round too, so the nodes evaluate now.
         began = perf_counter()
-        from_nodes = self._personal.collect_scores(shared_models, round, progress.server)
+        from_nodes = loop.score_clients(round, shared_models)
         server = experiment.create_server_context(round, progress.server.params)
         from_hooks = self._metrics.run_hooks(experiment.evaluation_hooks, server, experiment.data.test)
         earlier_s = perf_counter() - began

@@ -69,12 +69,6 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
     def advance(self, round: int, completed: CompletedRound[RoundResult]) -> tuple[TrainingState, dict[str, float]]:
         server, outcome, attendance = self.strategy.state, completed.outcome, completed.attendance
         assert server is not None
-        # `scalars` is empty if the clients sent vectors.
-        scalars = [
-            pair for reply in outcome.replies for pair in zip(reply.clients.tolist(), reply.scalars, strict=False)
-        ]
-        if scalars:
-            self.csv.scalars.add(round, scalars)
         traffic = record_traffic(self.environment, outcome)
         totals = self.progress.totals.add_round(outcome, attendance, traffic, self.environment.account.history)
         self._rule_metrics = outcome.diagnostics.values
