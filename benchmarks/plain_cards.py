@@ -1,11 +1,10 @@
-"""The first rounds of three cards in a plain PyTorch loop, to check results that are surprising.
+"""The first rounds of two cards in a plain PyTorch loop, to check results that are surprising.
 
     python -m benchmarks.plain_cards mcmahan    # `mcmahan2017-mnist`, the entry `iid`
     python -m benchmarks.plain_cards fedvarp    # `jhunjhunwala2022-cifar10`, the entry `fedvarp`
-    python -m benchmarks.plain_cards scaffold   # `rare-clients`, SCAFFOLD's smallest rates in the pattern `equal`
 
 fedsim only reads the images. The random draws differ from the cards', so a run compares as another seed would.
-The first two use the learning rates that the cards chose.
+Both use the learning rates that the cards chose.
 """
 
 from __future__ import annotations
@@ -91,32 +90,8 @@ def run_fedvarp() -> None:
             report_accuracy(round, model, weights, test_x, test_y)
 
 
-def run_scaffold(lr: float = 0.025, server_lr: float = 0.5, steps: int = 5) -> None:
-    model, x, y, test_x, test_y = build_lenet_and_cifar10()
-    weights = parameters_to_vector(model.parameters()).detach()
-    shares = torch.distributions.Dirichlet(torch.full((100, 10), 0.1)).sample()
-    owners = torch.multinomial(shares.T[y], 1)[:, 0]
-    controls = torch.zeros(100, len(weights))
-    for round in range(1, 301):
-        rate, mean_control, updates = lr * (1 + np.cos(np.pi * (round - 1) / 1000)) / 2, controls.mean(0), []
-        for client in torch.where(torch.rand(100) < 0.1)[0]:
-            local, shift, (own,) = weights.clone(), mean_control - controls[client], torch.where(owners == client)
-            for rows in own[torch.randperm(len(own))].split(16)[:steps]:
-                vector_to_parameters(local, model.parameters())
-                loss = nn.functional.cross_entropy(model(x[rows]), y[rows])
-                local -= rate * (parameters_to_vector(torch.autograd.grad(loss, list(model.parameters()))) + shift)
-            controls[client] = (weights - local) / (steps * rate) - shift
-            updates.append(local - weights)
-        weights += server_lr * sum(updates) / max(1, len(updates))
-        if not weights.isfinite().all():
-            print(f"round {round}: diverged")
-            break
-        if round % 40 == 0:
-            report_accuracy(round, model, weights, test_x, test_y)
-
-
 if __name__ == "__main__":
-    experiments = {"mcmahan": run_mcmahan, "fedvarp": run_fedvarp, "scaffold": run_scaffold}
+    experiments = {"mcmahan": run_mcmahan, "fedvarp": run_fedvarp}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("experiment", choices=experiments)
     torch.manual_seed(1)

@@ -183,9 +183,10 @@ def draw_batches(
 
 def _have_equal_batches(work: LocalTrainingConfig, counts: Integers) -> bool:
     """Return whether the clients are equally large, or all end their steps within their first permutation."""
-    if work.local_steps is not None and counts.min() > work.local_steps * work.examples_per_step:
-        return True
-    return bool((counts == counts[0]).all())
+    least, most = int(counts.min()), int(counts.max())
+    ends_early = work.local_steps is not None and least > work.local_steps * work.examples_per_step
+    # All permutations are drawn at once, each as wide as the largest.
+    return least == most or (ends_early and len(counts) * most <= _ENTRIES_PER_DRAW)
 
 
 def _get_round_of_first_client(round: int | Integers) -> int:

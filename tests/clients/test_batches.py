@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections import Counter
 from dataclasses import replace
 from itertools import chain
@@ -160,3 +161,19 @@ def test_every_example_is_equally_likely_to_come_first() -> None:
     found = Counter(batches.positions[:, 0, 0].tolist())
     statistic = sum((found[place] - 1000) ** 2 / 1000 for place in range(6))
     assert statistic < 20.5  # chi-square with 5 degrees of freedom: 0.1 %
+
+
+@pytest.mark.parametrize("work", [STEPS, DROPPING[1]])
+def test_clients_that_outlast_their_steps_get_the_same_batches_beside_a_small_one(work):
+    counts = np.array([29, 100, 31, 3])
+    without, beside = (draw_batches(work, 1, 2, CLIENTS[:end], counts[:end]) for end in (3, 4))
+    assert [seen(without, k) for k in range(3)] == [seen(beside, k) for k in range(3)]
+
+
+def test_one_large_client_does_not_widen_the_permutations_of_all():
+    counts = np.array([30_000, *[30] * 299])
+    tracemalloc.start()
+    draw_batches(STEPS, 1, 2, np.arange(300), counts)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak < 8 * len(counts) * counts.max() / 2

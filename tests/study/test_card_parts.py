@@ -9,8 +9,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from scipy.stats import ttest_rel
 
-from fedsim.analysis.cards.summary import format_as_latex
+from fedsim.analysis.cards.summary import format_as_latex, read_values
 from fedsim.analysis.tables import TextTable
 from fedsim.cli import main
 from fedsim.study.cards.added_methods import add_methods
@@ -135,6 +136,42 @@ def test_parts_merge_into_the_whole_without_their_folders(shipped):
     merged, _ = run(record="parts.jsonl")
     assert len(list_trained()) == 13
     assert merged.tables == shipped.tables
+
+
+def test_tuning_runs_alone_and_shows_its_choices(shipped):
+    result, _ = run(only=["tuning", "often"])
+    assert [record.trial is not None for record in result.records] == [True] * 4
+    assert result.comparison.tuning.as_json() == shipped.comparison.tuning.as_json()
+
+
+def test_records_of_another_protocol_are_named_and_kept(shipped):
+    before = Path("results/tiny.jsonl").read_text()
+    assert "protocol" not in run(record="results/tiny.jsonl")[1]
+    result, messages = run("client.clip_norm=10", only=[*ONE_CELL, "tuning"], record="results/tiny.jsonl")
+    assert "16 of its 16 runs have another protocol" in messages
+    assert len(result.records) == len(list_trained()) == 2
+    assert Path("results/tiny.jsonl").read_text().startswith(before)
+
+
+def test_simultaneous_intervals_share_the_risk_among_the_entries(shipped):
+    claims = "card.claims=[{says: less, metric: test_loss, of: stale, below: plain}]"
+    result, _ = run(claims, "card.columns=[test_loss]", "card.intervals=simultaneous", add=["mifa"], only=["often"])
+    test = ttest_rel(*(read_values(result.comparison, "test_loss", label) for label in ("stale", "plain")))
+    difference = result.claim_results[0].difference
+    assert (difference.low, difference.high) == pytest.approx(test.confidence_interval(0.975))
+    assert result.summary_tables[0].rows[1][2] == result.claims_table.rows[0][2]
+
+
+def test_quoted_variance_is_that_of_the_models_step(shipped):
+    entries = "compare=[{name: plain, strategy: {name: fedavg, server_lr: 3}}, {name: stale, strategy: fedadam}]"
+    changes = entries, "card.tune=null", "probe=null", "card.columns=[test_accuracy, sampling_variance]"
+    trained, _ = run(*changes, only=["often"], record="mine.jsonl")
+    rows = trained.comparison.rounds.query("label == 'plain' and metric == 'sampling_variance'")
+    shutil.rmtree("runs")
+    plain, adam = run(*changes, only=["often"], record="mine.jsonl")[0].summary_tables[0].rows
+    assert not list_trained()
+    assert float(plain[3]) == pytest.approx(9 * rows["value"].mean(), rel=0.05)
+    assert adam[3] == "–"
 
 
 def test_added_copy_of_a_baseline_gets_its_row_and_nothing_else_is_trained(shipped, capsys):

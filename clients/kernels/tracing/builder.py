@@ -162,7 +162,7 @@ class TableBuilder(fx.Interpreter):
         operations = READERS[call.spelling](call, x, y) if is_batch else None
         if operations is None:
             shapes = " and ".join(str(self._get_shape(value)) for value in inputs)
-            raise UnsupportedError(f"{name} is not supported with these options on examples of shape {shapes}")
+            raise UnsupportedError(f"{name} is not supported in this form on examples of shape {shapes}")
         self._check_spelling(call.spelling)
         if call.spelling not in VIEWS and not all(isinstance(self.env[n], Tensor) for n in node.all_input_nodes):
             self._check_spelling(Idiom.SIZE_AS_OPTION)

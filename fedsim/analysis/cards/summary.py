@@ -164,6 +164,8 @@ def _name_winner(card: Card, comparison: Comparison, paired: Paired) -> str:
 
 def format_as_latex(tables: Sequence[TextTable]) -> str:
     """Return summary tables as the blocks of a `tabular`. Columns that would not fit a page get further ones."""
+    if not tables:
+        return ""
     *values, seeds = range(1, len(tables[0].header))
     first = len(values) if len(values) <= 3 else 2
     parts = [[*values[:first], seeds], *(values[start : start + 6] for start in range(first, len(values), 6))]

@@ -31,8 +31,8 @@ def find_server_pause(
 ) -> str | None:
     """Return why a round changed neither the global nor a personal model, or None if it changed one."""
     size, round = experiment.trainer.layout.size, outcome.cohort.round
-    # Most rounds change one of the first values, which saves a pass over a large model.
-    if any(not np.array_equal(before[:end], after[:end]) for end in (min(size, 256), size)):
+    # Most rounds change the last bias, which saves a pass over the model.
+    if (size and before[size - 1] != after[size - 1]) or not np.array_equal(before[:size], after[:size]):
         return None
     if any(report.patch_rank for report in outcome.reports.values()):
         return None

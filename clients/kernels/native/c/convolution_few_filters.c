@@ -5,6 +5,7 @@
 
 enum { SIDE = 5, POINTS = TILE + SIDE - 1, MAX_FILTERS = 6 };
 
+/* WINOGRAD_ROWS implies one or three channels, and at least TILE columns. */
 bool has_few_filters(const Plan *p) {
     const Layer *layer = p->layer;
     return layer->algorithm == WINOGRAD_ROWS && layer->has_pool && layer->window.width == SIDE &&

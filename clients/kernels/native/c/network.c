@@ -3,9 +3,9 @@
  * Python turns a module into a list of layers (lowering.py), gives each the addresses of its tensors (memory.py), and
  * fills a `Call` (network.h). One step of `fedsim_train` is then:
  *
- *   1. examples.c   Read the batch from the dataset, standardize it and augment it.
- *   2. PASSES       Run each layer's forward pass, x -> y. The first turns PyTorch's [channel][pixel] into
- *                   [pixel][channel] if it is an image, so that a vector of LANES floats holds neighboring channels.
+ *   1. examples.c   Read the batch from the dataset, standardize it and augment it. An image goes from PyTorch's
+ *                   [channel][pixel] to [pixel][channel], so that a vector of LANES floats holds neighboring channels.
+ *   2. PASSES       Run each layer's forward pass, x -> y.
  *   3. softmax.c    Compute the cross-entropy of the last y, and its gradient dy.
  *   4. PASSES       Run the backward passes in reverse order, dy -> dx and dw. If several layers read a tensor, their
  *                   dx are added up in its `total`.
