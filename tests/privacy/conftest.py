@@ -56,9 +56,9 @@ def uploads(monkeypatch):
 
     received, add = [], RunningSums.add
 
-    def record(self, lane, vectors):
+    def record(self, lane, vectors, squares=None):
         received.append(vectors["delta"].copy())
-        return add(self, lane, vectors)
+        return add(self, lane, vectors, squares)
 
     monkeypatch.setattr(RunningSums, "add", record)
     return received
