@@ -167,7 +167,7 @@ def cases() -> Iterator[tuple[str, dict[str, Any]]]:
                 yield f"{name}-{kind}", serial[name] | {"engine": engine}
 
 
-def bits(scenario: Mapping[str, Any], overrides: Sequence[str] = ()) -> dict[str, Any]:
+def bits(scenario: Mapping[str, Any], overrides: Sequence[str] = (), ignored: Sequence[str] = ()) -> dict[str, Any]:
     """Run a scenario and return the hashes and values that must stay bitwise identical."""
     with tempfile.TemporaryDirectory() as folder:
         try:
@@ -175,7 +175,7 @@ def bits(scenario: Mapping[str, Any], overrides: Sequence[str] = ()) -> dict[str
         except ScenarioError:
             return {"params_sha256": "rejected"}
         with (Path(folder) / "run" / "rounds.csv").open() as file:
-            rows = list(csv.DictReader(file))
+            rows = [{name: row[name] for name in row if name not in ignored} for row in csv.DictReader(file)]
     reproducible = [{name: value for name, value in row.items() if METRICS[name].reproducible} for row in rows]
     return {
         "params_sha256": run.summary["params_sha256"],
@@ -207,6 +207,7 @@ def main() -> int:
     parser.add_argument("--only", nargs="*", default=[""], help="run only the cases whose names contain these words")
     parser.add_argument("--skip", nargs="*", default=[], help="skip the cases whose names end in one of these words")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="change a key in every case")
+    parser.add_argument("--ignore", nargs="*", default=[], metavar="COLUMN", help="leave these metrics out")
     options = parser.parse_args()
     from_dict({"name": "bits", **WORLD}, options.set)  # A wrong key must not count as a rejected case.
     before = json.loads(options.compare.read_text()) if options.compare else {}
@@ -214,7 +215,7 @@ def main() -> int:
     for name, scenario in cases():
         if not any(word in name for word in options.only) or name.endswith(tuple(options.skip)):
             continue
-        table[name] = bits(scenario, options.set)
+        table[name] = bits(scenario, options.set, options.ignore)
         changes = list(differences(before[name], table[name])) if options.compare else []
         num_changed += bool(changes)
         print(

@@ -1,6 +1,6 @@
-"""Compare fedsim with Flower's engine and a plain PyTorch loop, on the same data, model, local steps and cohort size.
+"""Compare fedsim with Flower's engine, pfl-research and a plain PyTorch loop, on the same workloads.
 
-    python -m benchmarks.compare --workload W1 [--rounds 20] [--repeat 3] [--save]
+    python -m benchmarks.compare [--workload W1 W2 W3] [--rounds 20] [--repeat 3] [--save]
 
 The systems run one after the other, each in a new process, and this is repeated `--repeat` times. Ratios are computed
 within each repetition and their median is reported, so a temporary slowdown of the machine affects both sides alike.
@@ -22,11 +22,13 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.contestants import CONTESTANTS
-from benchmarks.report import publish, table
+from benchmarks.report import HEADLINE, publish, table
 from benchmarks.workloads import WORKLOADS
 
 LIMIT_S = 300
 """The time limit for one measurement. Flower's engine waits forever if one of its components has failed."""
+TITLES = {"W1": "Logistic regression", "W2": "MLP", "W3": "CNN"}
+PLAIN = "plain PyTorch loop"
 FLOWER_ROUNDS = 6
 """Flower's rounds are so slow that a few give a steady median."""
 
@@ -57,47 +59,37 @@ def turn(name: str, workload: str, rounds: int, data: Path) -> Measured:
     return Measured(median(result["round_s"]), result["first_s"], result["peak_rss_bytes"])
 
 
-def rows(turns: dict[str, list[Measured]], cohort: int) -> list[list[str]]:
-    """Return a table row for each measured system, with its speed, speedups and memory."""
-
-    def ratio(name: str, other: str) -> str:
-        if other not in turns or name == other:
-            return "-"
-        return f"{median(b.round_s / a.round_s for a, b in zip(turns[name], turns[other], strict=True)):.1f}"
-
-    return [
-        [
-            name,
-            f"{median(result.round_s for result in results) * 1e3:,.2f}",
-            f"{cohort / median(result.round_s for result in results):,.0f}",
-            ratio(name, "Flower's engine"),
-            ratio(name, "plain PyTorch loop"),
-            f"{median(result.first_s for result in results):.1f}",
-            f"{median(result.peak_rss_bytes for result in results) / 1e9:.2f}",
-        ]
-        for name, results in turns.items()
-    ]
+def describe(turns: dict[str, list[Measured]], name: str, cohort: int) -> str:
+    """Return a system's client updates per second, and its speed over the plain loop."""
+    rate = f"{cohort / median(result.round_s for result in turns[name]):,.0f}"
+    if PLAIN not in turns or name == PLAIN:
+        return rate
+    ratio = median(plain.round_s / own.round_s for own, plain in zip(turns[name], turns[PLAIN], strict=True))
+    return f"{rate} ({ratio:.2g})"
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--workload", choices=WORKLOADS, default="W1")
+    parser.add_argument("--workload", nargs="+", choices=WORKLOADS, default=list(TITLES))
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--repeat", type=int, default=3)
     parser.add_argument("--only", nargs="*", choices=CONTESTANTS, metavar="CONTESTANT")
     parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     options = parser.parse_args(arguments)
-    names = options.only or list(CONTESTANTS)
-    turns: dict[str, list[Measured]] = {name: [] for name in names}
-    with tempfile.TemporaryDirectory() as folder:
-        data = WORKLOADS[options.workload].write(Path(folder) / "data.npz")
-        for number in range(options.repeat):
-            for name in names:
-                turns[name].append(turn(name, options.workload, options.rounds, data))
-                print(f"#{number + 1}: {name:28} {turns[name][-1].round_s * 1e3:10.2f} ms per round", file=sys.stderr)
-    speedups = ["speedup over Flower", "speedup over plain loop"]
-    header = ["", "ms per round", "client updates/s", *speedups, "s to round 1", "peak GB"]
-    publish(options.workload, table(header, rows(turns, WORKLOADS[options.workload].cohort)), options.save)
+    rows = {name: [name] for name in options.only or CONTESTANTS}
+    for workload in options.workload:
+        turns: dict[str, list[Measured]] = {name: [] for name in rows}
+        with tempfile.TemporaryDirectory() as folder:
+            data = WORKLOADS[workload].write(Path(folder) / "data.npz")
+            for _ in range(options.repeat):
+                for name in rows:
+                    turns[name].append(found := turn(name, workload, options.rounds, data))
+                    costs = f"{found.first_s:.1f} s to round 1, {found.peak_rss_bytes / 1e9:.2f} GB"
+                    print(f"{workload} {name:24} {found.round_s * 1e3:10.2f} ms per round, {costs}", file=sys.stderr)
+        for name, row in rows.items():
+            row.append(describe(turns, name, WORKLOADS[workload].cohort))
+    header = ["Client updates per second", *(TITLES.get(workload, workload) for workload in options.workload)]
+    publish(HEADLINE, table(header, list(rows.values())), options.save)
 
 
 if __name__ == "__main__":

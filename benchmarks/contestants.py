@@ -228,10 +228,9 @@ def _fedsim(**engine: Any) -> Callable[..., tuple[list[float], int]]:
 
 
 CONTESTANTS: dict[str, Callable[[Workload, int, Path], tuple[list[float], int]]] = {
-    "fedsim serial, 1 node": _fedsim(kind="serial", nodes=1),
-    "fedsim serial, 4 nodes": _fedsim(kind="serial", nodes=4),
-    "fedsim processes x 2, 2 nodes": _fedsim(kind="processes", nodes=2, hosts=2),
-    "fedsim ray x 2, 2 nodes": _fedsim(kind="ray", nodes=2, hosts=2),
+    "fedsim, one process": _fedsim(kind="serial", nodes=1),
+    "fedsim, two processes": _fedsim(kind="processes", nodes=2, hosts=2),
+    "fedsim, two Ray workers": _fedsim(kind="ray", nodes=2, hosts=2),
     "Flower's engine": flower,
     "pfl-research": pfl,
     "plain PyTorch loop": plain,

@@ -16,15 +16,8 @@ from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 RESULTS = Path(__file__).with_name("results.md")
 README = Path(__file__).parents[1] / "README.md"
 LOAD_AT_START = os.getloadavg()[0]
-SHOWN = {"W1": "Logistic regression", "W2": "MLP"}
-HEADLINE_ROWS = (
-    "fedsim serial, 1 node",
-    "fedsim processes x 2, 2 nodes",
-    "fedsim ray x 2, 2 nodes",
-    "Flower's engine",
-    "pfl-research",
-    "plain PyTorch loop",
-)
+HEADLINE = "Other simulators"
+"""The section whose table the README repeats."""
 
 
 def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -78,12 +71,6 @@ _SPEED = re.compile(r"(?<=<!-- speed -->\n).*?(?=\n\n)", re.DOTALL)
 
 
 def speed(results: str) -> str:
-    """Return the README's table of client updates per second, from the text of the results page."""
-    rates: dict[str, list[str]] = {name: [] for name in HEADLINE_ROWS}
-    for workload in SHOWN:
-        section = re.search(rf"^### {workload}\n.*?(?=^##|\Z)", results, re.MULTILINE | re.DOTALL)
-        rows = [line.strip("| ").split(" | ") for line in (section[0] if section else "").splitlines()]
-        measured = {row[0]: row[2] for row in rows if row[0] in rates}
-        for name, found in rates.items():
-            found.append(measured.get(name, "-"))
-    return table(["Client updates per second", *SHOWN.values()], [[name, *found] for name, found in rates.items()])
+    """Return the README's table, from the text of the results page."""
+    section = results.partition(f"## {HEADLINE}\n")[2]
+    return section[section.index("\n|") + 1 :].partition("\n\n")[0]
