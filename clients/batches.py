@@ -183,10 +183,11 @@ def draw_batches(
 
 def _have_equal_batches(work: LocalTrainingConfig, counts: Integers) -> bool:
     """Return whether the clients are equally large, or all end their steps within their first permutation."""
-    least, most = int(counts.min()), int(counts.max())
-    ends_early = work.local_steps is not None and least > work.local_steps * work.examples_per_step
+    if (counts == counts[0]).all():
+        return True
+    ends_early = work.local_steps is not None and counts.min() > work.local_steps * work.examples_per_step
     # All permutations are drawn at once, each as wide as the largest.
-    return least == most or (ends_early and len(counts) * most <= _ENTRIES_PER_DRAW)
+    return bool(ends_early and len(counts) * counts.max() <= _ENTRIES_PER_DRAW)
 
 
 def _get_round_of_first_client(round: int | Integers) -> int:

@@ -73,7 +73,8 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         totals = self.progress.totals.add_round(outcome, attendance, traffic, self.environment.account.history)
         self._rule_metrics = outcome.diagnostics.values
         self.plugin_metrics.accept(self._rule_metrics)
-        outcome = replace(outcome, reports=self.plugin_metrics.drop_replaced(outcome.reports))
+        if len(reports := self.plugin_metrics.drop_replaced(outcome.reports)) < len(outcome.reports):
+            outcome = replace(outcome, reports=reports)
         rule, population = self.experiment.scenario.strategy, self.experiment.population
         values = compute_round_metrics(outcome, totals, traffic, attendance, rule, population, self.trained_params)
         return replace(self.progress, round=round, server=server, totals=totals), values

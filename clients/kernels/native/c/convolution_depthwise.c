@@ -20,6 +20,12 @@ typedef struct {
 INLINE void sum_vectors(Index vectors, bool adds, Index rows, Index columns, Factor a, Factor b, float *to, Index at) {
     Vec sum[VECTORS_AT_ONCE];
     UNROLL (v, vectors) sum[v] = zero();
+    /* The last row of `a` is the one that no earlier sum has read. Fetching between the sums avoids bursts. */
+    if (!adds)
+        UNROLL (line, divide_up(vectors * LANES, LINE)) {
+            prefetch(a.start, (rows - 1) * a.down + (columns - 1) * a.right + at + line * LINE + AHEAD);
+            prefetch(to, at + line * LINE + AHEAD);
+        }
     ROLLED (i, rows)
         ROLLED (j, columns) {
             const float *left = a.start + i * a.down + j * a.right + at;
@@ -31,12 +37,6 @@ INLINE void sum_vectors(Index vectors, bool adds, Index rows, Index columns, Fac
 
 /* to [channel] = the sum over the rectangle of a b, or with `adds`, to += that sum. */
 INLINE void sum_products(bool adds, Index rows, Index columns, Factor a, Factor b, float *to, Index width) {
-    /* The last row of `a` is the one that no earlier sum has read. */
-    if (!adds)
-        for (Index at = 0; at < width; at += LINE) {
-            prefetch(a.start, (rows - 1) * a.down + columns * a.right + at + AHEAD);
-            prefetch(to, at + AHEAD);
-        }
     Index at = 0;
     for (; at + VECTORS_AT_ONCE * LANES <= width; at += VECTORS_AT_ONCE * LANES)
         sum_vectors(VECTORS_AT_ONCE, adds, rows, columns, a, b, to, at);

@@ -60,7 +60,7 @@ static void sum_moments(const Tensor *t, const Range r) {
             Index count = least(BLOCK, r.rows - start);
             Vec center = load(x), sum = zero(), square = zero();
             FOR (i, count) {
-                prefetch(x, (i + BLOCK) * r.step);
+                prefetch(x - f, BLOCK * (r.step + f) + i * LANES);
                 Vec deviation = sub(load(x + i * r.step), center);
                 sum = add(sum, deviation);
                 square = add(square, mul(deviation, deviation));
@@ -123,20 +123,25 @@ typedef enum { NO_RELU, RELU, RELU6 } Activation;
      : (layer)->has_relu  ? function(RELU, call, layer, range)  \
                           : function(NO_RELU, call, layer, range))
 
-/* Loop over the pixels of the block at `start`. `at` is the offset of their vector of channels `f`. */
-#define FOR_BLOCK(at, r, start, f)                                                                         \
-    for (Index at = (start) * (r).step + (f), end = least((start) + BLOCK, (r).rows) * (r).step; at < end; \
-         at += (r).step)
+/* Loop over the pixels of the block at `start`. `at` is the offset of their vector of channels `f`. Over all f, `ahead`
+ * walks through the block at `next` in the order of memory, in which it is fetched fastest. */
+#define FOR_BLOCK(at, ahead, r, start, next, f)                                                  \
+    for (Index at = (start) * (r).step + (f), end = least((start) + BLOCK, (r).rows) * (r).step, \
+               ahead = (next) * (r).step + (f) * BLOCK;                                          \
+         at < end; at += (r).step, ahead += LANES)
+
+/* A second pass starts with the blocks that the first has left in the cache. */
+#define FOR_BLOCKS_BACKWARD(start, r) for (Index start = ((r).rows - 1) / BLOCK * BLOCK; start >= 0; start -= BLOCK)
 
 INLINE void write_output(Activation activation, const Call *call, const Layer *layer, const Range r) {
     const float *x = values_of(&layer->x, r.first);
     float *y = values_of(&layer->y, r.first);
-    for (Index start = 0; start < r.rows; start += BLOCK)
+    FOR_BLOCKS_BACKWARD (start, r)
         FOR_VECTORS (f, layer->x.channels) {
             const Affine map = load_affine(call, layer, &r, f);
-            FOR_BLOCK (at, r, start, f) {
-                prefetch(x, at + BLOCK * r.step);
-                prefetch(y, at + BLOCK * r.step);
+            FOR_BLOCK (at, ahead, r, start, start - BLOCK, f) {
+                prefetch(x, ahead);
+                prefetch(y, ahead);
                 Vec z = mad(sub(load(x + at), map.mean), map.a, map.bias);
                 if (activation == RELU6) z = apply_ceiling(z);
                 store(y + at, activation == NO_RELU ? z : relu(z));
@@ -167,9 +172,9 @@ INLINE void sum_gradients(Activation activation, const Call *call, const Layer *
         FOR_VECTORS (f, layer->x.channels) {
             const Affine map = load_affine(call, layer, &r, f);
             Vec sum = zero(), product = zero();
-            FOR_BLOCK (at, r, start, f) {
-                prefetch(x, at + BLOCK * r.step);
-                prefetch(dy, at + BLOCK * r.step);
+            FOR_BLOCK (at, ahead, r, start, start + BLOCK, f) {
+                prefetch(x, ahead);
+                prefetch(dy, ahead);
                 Vec u = sub(load(x + at), map.mean), g = undo_activation(activation, &map, u, load(dy + at));
                 sum = add(sum, g);
                 product = add(product, mul(g, u));
@@ -204,13 +209,13 @@ static void find_coefficients(const Call *call, const Layer *layer, const Range 
 INLINE void write_input_gradient(Activation activation, const Call *call, const Layer *layer, const Range r) {
     const float *x = values_of(&layer->x, r.first), *dy = gradient_of(&layer->y, r.first);
     float *dx = gradient_of(&layer->x, r.first);
-    for (Index start = 0; start < r.rows; start += BLOCK)
+    FOR_BLOCKS_BACKWARD (start, r)
         FOR_VECTORS (f, layer->x.channels) {
             const Affine map = load_affine(call, layer, &r, f);
             Vec b = load(r.b + f), c = load(r.c + f);
-            FOR_BLOCK (at, r, start, f) {
-                prefetch(x, at + BLOCK * r.step);
-                prefetch(dy, at + BLOCK * r.step);
+            FOR_BLOCK (at, ahead, r, start, start - BLOCK, f) {
+                prefetch(x, ahead);
+                prefetch(dy, ahead);
                 Vec u = sub(load(x + at), map.mean), g = undo_activation(activation, &map, u, load(dy + at));
                 store(dx + at, mad(map.a, g, mad(b, u, c)));
             }
