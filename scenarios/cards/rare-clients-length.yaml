@@ -11,6 +11,7 @@ rounds: 1000
 
 data:
   dataset: fashion-mnist
+  order: content
   clients: 100
   partition: {kind: label_shares, alpha: 0.1}
   test_per_client: 0.1
