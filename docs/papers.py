@@ -10,23 +10,21 @@ import json
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from math import ceil
 from pathlib import Path
 from shutil import copyfile
 from typing import Any
 
 import numpy as np
+from rare_clients import SERIES, TASKS, draw_differences, read_columns, tabulate
 
 from fedsim.analysis.cards.files import JSON_FILE
 from fedsim.analysis.cards.records import RECORDS_FILE, read_records
 from fedsim.analysis.paper_table import escape_markdown
-from fedsim.scenario.card import Card
 from fedsim.study.reproduce import list_builtin_cards, read_card_section
-from fedsim.study.search.tuning_options import fit_grid_to_budget
 
 FOLDER = Path(__file__).parent
 SAVED_RESULTS = FOLDER / "cards"
-FEDVARP, BENCHMARK = "jhunjhunwala2022-cifar10", "rare-clients"
+FEDVARP = "jhunjhunwala2022-cifar10"
 SOURCES = {
     "flamby-heart": "FLamby",
     FEDVARP: "FedVARP",
@@ -74,8 +72,8 @@ of the difference between the two strategies:
   them.
 - If a claim is about the rounds needed to reach a target, its interval is widened by the gap between evaluations.
   If a run never reaches the target, a log-rank test decides.
-- There is no correction for multiple comparisons. If there is no real difference, about one claim in twenty still gets
-  a verdict by chance.
+- Only a card with `intervals: simultaneous` corrects for multiple comparisons. Otherwise, if there is no real
+  difference, about one claim in twenty still gets a verdict by chance.
 - A claim can also compare with a published number. `within: 0.9457, by: 0.005` holds if the whole interval is within
   that tolerance. `at: 10` selects a round, and `at: best` selects each run's best evaluation.
 
@@ -94,53 +92,52 @@ def save_results(folders: Sequence[str]) -> None:
         path = Path(folder) / JSON_FILE
         result = json.loads(path.read_text())
         name = result["card"]
-        if name in (*SOURCES, BENCHMARK) and (result["form"] != "full" or result["changed"] or result["added"]):
+        if name in (*SOURCES, *TASKS, *SERIES) and (result["form"] != "full" or result["changed"] or result["added"]):
             sys.exit(f"{path}: is not the card as it stands; run it without --quick, --set, --seeds and --add")
         copyfile(path, SAVED_RESULTS / f"{name}.json")
-        if name in (FEDVARP, BENCHMARK):
+        if name in TASKS:
+            draw_differences(read_columns(_read_results(), TASKS), FOLDER / "figures" / "rare-clients.png")
+        if name == FEDVARP:
             records = list_builtin_cards()[name].parent / "results" / f"{name}.jsonl"
             draw_curves(result, [records, Path(folder, RECORDS_FILE)], FOLDER / "figures" / f"{name}.png")
 
 
+def _read_results() -> dict[str, Result]:
+    return {path.stem: json.loads(path.read_text()) for path in sorted(SAVED_RESULTS.glob("*.json"))}
+
+
 def draw_curves(result: Result, files: Sequence[Path], path: Path) -> None:
-    """Draw each entry's mean accuracy in each setting, over the published points."""
+    """Draw each entry's mean accuracy over the published points."""
     from matplotlib.figure import Figure
 
     records = {key: record for file in files for key, record in read_records(file).items()}
     used = (records[run["setting"], run["entry"], run["protocol"], run["data"]] for run in result["runs"])
     runs = [run for run in used if run.trial is None and not run.exit_code]
-    settings = _get_comparisons(result)
-    side = ceil(len(settings) ** 0.5)
-    figure = Figure(figsize=(2.4 + 4 * side, 3.6 * side), layout="constrained")
-    panels = figure.subplots(side, side, sharex=True, sharey=True, squeeze=False).flat
-    lines = {}
-    for axes, (setting, comparison) in zip(panels, settings.items(), strict=True):
-        for index, label in enumerate(entry["label"] for entry in comparison["strategies"]):
-            if curves := [run.curves["test_accuracy"] for run in runs if (run.setting, run.entry) == (setting, label)]:
-                rounds, accuracy = np.mean(curves, axis=0)
-                (lines[label],) = axes.plot(rounds, 100 * accuracy, color=f"C{index}", linewidth=1.2)
-                for point in result["published"]:
-                    if (point["of"], point["metric"]) == (label, "test_accuracy"):
-                        # Some published points coincide, so each entry has its own shape.
-                        style = f"C{index}{'so^v'[index % 4]}"
-                        axes.plot(point["at"] or rounds[-1], 100 * point["value"], style, mfc="none")
-        axes.set(title=setting, xlabel="round", ylabel="test accuracy (%)")
-        axes.label_outer()
-        axes.grid(alpha=0.3)
-    figure.legend(lines.values(), lines, loc="outside right center", frameon=False)
+    figure = Figure(figsize=(6.4, 3.6), layout="constrained")
+    axes = figure.subplots()
+    for index, label in enumerate(entry["label"] for entry in result["comparison"]["strategies"]):
+        rounds, accuracy = np.mean([run.curves["test_accuracy"] for run in runs if run.entry == label], axis=0)
+        axes.plot(rounds, 100 * accuracy, color=f"C{index}", linewidth=1.2, label=label)
+        for point in result["published"]:
+            if (point["of"], point["metric"]) == (label, "test_accuracy"):
+                # Some published points coincide, so each entry has its own shape.
+                axes.plot(point["at"] or rounds[-1], 100 * point["value"], f"C{index}{'so^v'[index % 4]}", mfc="none")
+    axes.set(xlabel="round", ylabel="test accuracy (%)")
+    axes.grid(alpha=0.3)
+    figure.legend(loc="outside right center", frameon=False)
     figure.savefig(path, dpi=130)
 
 
 def build_pages() -> dict[str, str]:
     """Return the text of each page, keyed by its path relative to `docs`."""
-    results = [json.loads(path.read_text()) for path in sorted(SAVED_RESULTS.glob("*.json"))]
+    results = [*_read_results().values()]
     recorded = {result["card"]: result for result in results if "runs" in result}
     blocks = {
         "published": _format_published(recorded),
         "headline numbers": _format_published(recorded, headline=True),
         "unpublished": _format_unpublished(recorded),
-        "results": _format_benchmark(recorded[BENCHMARK]),
-        "protocol": _format_protocol(_read_card(BENCHMARK)),
+        "results": _format_table(*tabulate(read_columns(recorded, TASKS)), numeric=True),
+        "series": _format_table(*tabulate(read_columns(recorded, SERIES)), numeric=True),
     }
     marked = re.compile(rf"<!-- ({'|'.join(blocks)}) -->\n.*?<!-- end -->", re.DOTALL)
     pages = {
@@ -155,16 +152,6 @@ def build_pages() -> dict[str, str]:
     ]
     parts = [INTRO, _format_overview(results), *sections, _format_missing_cards(missing)]
     return pages | {"reference/paper-reproductions.md": "\n".join(part for part in parts if part)}
-
-
-def _read_card(name: str) -> Card:
-    card, _ = read_card_section(list_builtin_cards()[name])
-    assert card is not None, f"{name}: a built-in card must be valid"
-    return card
-
-
-def _get_comparisons(result: Result) -> dict[str, Any]:
-    return dict(result.get("settings") or {"": result["comparison"]})
 
 
 def _format_published(results: Mapping[str, Result], *, headline: bool = False) -> str:
@@ -192,7 +179,14 @@ def _format_published(results: Mapping[str, Result], *, headline: bool = False) 
                 )
             )
     header = ("source", "entry", "published", "fedsim", "verdict", "tolerance", "seeds", "time", "card")
-    return _format_table(header[:5], [row[:5] for row in rows[:8]]) if headline else _format_table(header, rows)
+    if not headline:
+        return _format_table(header, rows)
+    numbers = [number for name in SOURCES for number in results[name]["published"] if number["tolerance"] is not None]
+    met, missed = (sum(number["verdict"] == verdict for number in numbers) for verdict in ("met", "missed"))
+    rest = len(numbers) - met - missed
+    count = f"Of {len(numbers)} published values, fedsim meets {met} and misses {missed}"
+    count += f"; {rest} lack the runs for a verdict" * bool(rest)
+    return f"{count}. An excerpt:\n\n" + _format_table(header[:5], [row[:5] for row in rows[:8]])
 
 
 def _format_unpublished(results: Mapping[str, Result]) -> str:
@@ -235,25 +229,6 @@ def _format_not_run(result: Result) -> str:
         for entry, seeds in result.get("not_run", {}).items()
     ]
     return f"**Not run:** {escape_markdown('; '.join(parts))}." if parts else ""
-
-
-def _format_benchmark(result: Result) -> str:
-    summaries, differences = (
-        [_format_saved_table(table) for table in result["tables"] if table["metric"] == kind]
-        for kind in ("summary", "differences")
-    )
-    figure = f"![Test accuracy by round in each pattern](../figures/{BENCHMARK}.png)\n"
-    link = f"[{BENCHMARK}.json](../cards/{BENCHMARK}.json) has every trial and seed."
-    return "\n".join([*summaries, *differences, figure, link])
-
-
-def _format_protocol(card: Card) -> str:
-    assert card.tune is not None
-    rows = []
-    for label, own in {"FedAvg": {}, **card.tune.entries}.items():
-        rates, (key, values) = fit_grid_to_budget(own, card.tune.grid).items()
-        rows.append((label, ", ".join(map(str, rates[1])), f"`{key}`: {', '.join(map(str, values))}"))
-    return _format_table(("method", "client rates", "option"), rows)
 
 
 def _format_saved_table(table: Result) -> str:
@@ -312,8 +287,10 @@ def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]
     yield _format_table(("claim", "verdict", "difference", "test"), rows)
     claimed_metrics = {claim["metric"] for claim in result["claims"]} | {"published"}
     if "runs" in result:
-        # The pages on published numbers and on the benchmark show the other tables.
+        # The page on published numbers shows the other tables.
         claimed_metrics = {"tuning"} if "settings" in result else claimed_metrics | {"tuning", "summary"}
+    if name in (*TASKS, *SERIES):
+        claimed_metrics |= {"summary", "differences"}
     for table in result["tables"]:
         if table["metric"] in claimed_metrics:
             yield _format_saved_table(table)

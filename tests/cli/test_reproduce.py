@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import json
 import shlex
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,8 +26,6 @@ from fedsim.study.reproduce import (
     plan_card,
     read_card_section,
 )
-from fedsim.study.search.tuning_options import fit_grid_to_budget
-from fedsim.study.strategy_lists import get_compared_methods_by_label
 from tests.data.stand_ins import write_cifar, write_heart_disease
 
 pytestmark = pytest.mark.slow
@@ -220,6 +219,7 @@ def test_every_card_loads_in_both_forms() -> None:
 
 
 @pytest.mark.usefixtures("stand_ins")
+@pytest.mark.slow
 def test_shipped_results_have_the_protocols_of_their_cards():
     """Otherwise the pages show stale numbers, and `--add` trains every baseline again."""
     files = sorted((list_builtin_cards()["rare-clients"].parent / "results").glob("*.jsonl"))
@@ -232,19 +232,28 @@ def test_shipped_results_have_the_protocols_of_their_cards():
         scenario = load_paper_reproduction_card(file.stem)
         # For these two kinds of card, the protocol includes files of which only stand-ins are here.
         if scenario.card.files is None and scenario.data.dataset != "heart-disease":
-            # A tuned run's scenario follows from its trials.
-            fixed = {record.protocol for record in records if record.trial or not scenario.card.tune}
-            assert fixed <= set(map(hash_protocol, plan_card(scenario).list_runs())), file.name
+            # A search, and the scenario that it chooses, follow from the recorded trials.
+            results = {record.protocol: record.as_result(Path()) for record in records}
+            runs = plan_card(scenario).predict_runs(partial(look_up, results), scenario.card.last)
+            assert set(results) <= set(map(hash_protocol, runs)), file.name
+
+
+def look_up(results, run):
+    return results.get(hash_protocol(run))
 
 
 @pytest.mark.usefixtures("stand_ins")
-def test_every_method_of_the_benchmark_gets_eight_trials() -> None:
-    scenario = load_paper_reproduction_card("rare-clients")
-    tune = scenario.card.tune
-    for label in get_compared_methods_by_label(scenario):
-        grid = fit_grid_to_budget(tune.entries.get(label, {}), tune.grid)
-        assert [*map(len, grid.values())] == [4, 2]
-    assert "rounds" not in tune.trials
+@pytest.mark.parametrize("name", ["rare-clients", "rare-clients-fashion"])
+def test_every_method_of_the_benchmark_tunes_both_rates_and_at_most_one_option(name):
+    plan = plan_card(load_paper_reproduction_card(name))
+    assert len(plan.seeds) == 10
+    for part in plan.parts:
+        assert part.grid.num_trials == 24
+        assert len(part.grid.searches) == len(part.scenarios) == 9
+        for search in part.grid.searches.values():
+            assert search.keys[:2] == ["client.lr", "strategy.server_lr"]
+            assert len(search.keys) <= 3
+    assert {(run.scenario.client.clip_norm, run.scenario.rounds) for run in plan.list_runs()} == {(10, 1000)}
 
 
 @pytest.mark.usefixtures("stand_ins")
@@ -296,3 +305,12 @@ def test_variant_with_other_data_gets_its_own_hash() -> None:
     found = hash_data_by_seed(scenario, Comparison("q", Path(), rules, "mifa", (1,), ()))
     assert [*found] == ["1", "other 1"]
     assert found["1"] != found["other 1"]
+
+
+@pytest.mark.usefixtures("stand_ins")
+@pytest.mark.parametrize("name", ["rare-clients-length", "rare-clients-availability"])
+def test_series_start_from_the_runs_that_tuning_chose(name):
+    tuned = read_records(list_builtin_cards()[name].parent / "results/rare-clients-fashion.jsonl").values()
+    runs = [run for run in plan_card(load_paper_reproduction_card(name)).list_runs() if run.setting == "unequal"]
+    assert len(runs) >= 20
+    assert set(map(hash_protocol, runs)) <= {record.protocol for record in tuned}

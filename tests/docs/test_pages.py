@@ -32,7 +32,8 @@ def read_code_blocks(page: Path, language: str) -> list[str]:
 
 
 @pytest.mark.parametrize("script", ["reference", "api", "papers", "architecture"])
-def test_generated_pages_are_current(script: str) -> None:
+def test_generated_pages_are_current(script: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(DOCS)
     pages = runpy.run_path(str(DOCS / f"{script}.py"))["build_pages"]()
     assert pages
     for name, text in pages.items():
