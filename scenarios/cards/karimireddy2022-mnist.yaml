@@ -43,7 +43,7 @@ card:
     - each attacker holds one image, which the honest clients lack
     - Krum sums squared distances; the authors' code sums their fourth powers
     - the tolerance is twice the published spread
-  seeds: 1
+  seeds: 3
   last: 5
   published:
     - {of: median, value: 0.6427, spread: 0.037, tolerance: 0.074, where: experiment 2}
@@ -53,5 +53,5 @@ card:
   claims:
     - {says: buckets help the median, of: median with buckets, above: median}
     - {says: buckets help Krum, of: krum with buckets, above: krum}
-  hours: {full: 0.34, quick: 0.03}
-  quick: {rounds: 10, card.last: 1}
+  hours: {full: 1, quick: 0.03}
+  quick: {rounds: 10, card.seeds: 1, card.last: 1}
