@@ -261,7 +261,7 @@ def test_benchmark_takes_a_trace_as_its_page_says() -> None:
     Path("phones.csv").write_text("client,start_s,end_s\n" + "".join(f"{k},0,99999\n" for k in range(300)))
     page = (Path(__file__).parents[2] / "docs/explanation/rare-clients.md").read_text()
     command = page.partition("--out runs/phones")[2].partition("```")[0].replace("\\\n", " ")
-    scenario = load_paper_reproduction_card("rare-clients", shlex.split(command)[1::2], quick=True)
+    scenario = load_paper_reproduction_card("rare-clients-fashion", shlex.split(command)[1::2], quick=True)
     assert (scenario.participation.kind, scenario.probe, scenario.rounds) == ("trace", None, 16)
 
 
