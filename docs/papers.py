@@ -260,7 +260,7 @@ def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]
         code = f" The settings were checked against {source['code']}, commit {source['commit']}."
         yield escape_markdown(f"Paper: {source['paper']}." + (code if source["code"] != "not read" else ""))
     else:
-        yield f"This card tests the same paper as [{first['card']}](#{first['card']})."
+        yield f"This card has the same source as [{first['card']}](#{first['card']})."
     first = next(other for other in results if other["ours"] == result["ours"])
     if result["ours"] and first is result:
         yield "Differences from the paper:\n\n" + "\n".join(f"- {escape_markdown(text)}" for text in result["ours"])

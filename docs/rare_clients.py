@@ -8,7 +8,7 @@ from math import nan
 from pathlib import Path
 from typing import Any
 
-from fedsim.analysis.paired_statistics import CONFIDENCE_LEVEL, Paired
+from fedsim.analysis.paired_statistics import Paired
 
 TASKS = {"rare-clients": "CIFAR-10", "rare-clients-fashion": "Fashion-MNIST"}
 SERIES = {"rare-clients-length": "", "rare-clients-availability": ""}
@@ -49,7 +49,7 @@ def read_columns(results: Mapping[str, Result], cards: Mapping[str, str]) -> lis
             entries = comparison["strategies"]
             if any(f"{entry['label']}, {setting}" in results[name]["not_run"] for entry in entries):
                 continue
-            level = 1 - (1 - CONFIDENCE_LEVEL) / (len(entries) - 1)
+            level = comparison["difference_level"]
             metrics = {
                 metric: Paired({e["label"]: _read_percent(e, metric) for e in entries}, "FedAvg", level=level)
                 for metric in METRICS

@@ -152,6 +152,7 @@ class Comparison:
     extra_metrics : metrics to compare in addition to the default ones.
     tuning : the result of hyperparameter tuning, or None if nothing was tuned.
     paper_names, styles : the name in figures by label, and the curve style by that name.
+    simultaneous : whether the intervals of a metric's differences have Bonferroni's correction.
 
     Examples
     --------
@@ -174,6 +175,13 @@ class Comparison:
     tuning: GridSearchResults | None = None
     paper_names: Mapping[str, str] = field(default_factory=dict)
     styles: Mapping[str, int] = field(default_factory=dict)
+    simultaneous: bool = field(default=False, kw_only=True)
+
+    @property
+    def difference_level(self) -> float:
+        """The confidence of each difference's interval."""
+        count = max(1, len(self.labels) - 1) if self.simultaneous else 1
+        return 1 - (1 - CONFIDENCE_LEVEL) / count
 
     def format_strategy_label(self, label: str) -> str:
         """Return a strategy's label for result tables.
@@ -308,7 +316,7 @@ class Comparison:
         by_measure = {}
         for measure in self.measures:
             values = {label: dict(enumerate(self.values(measure, label))) for label in self.labels}
-            paired = Paired(values, self.baseline)
+            paired = Paired(values, self.baseline, level=self.difference_level)
             by_measure[measure.name] = {
                 label: StrategyMetricSummary(interval, paired.differences.get(label), paired.p_holm.get(label, nan))
                 for label, interval in paired.intervals.items()
@@ -377,7 +385,8 @@ class Comparison:
 
         The result is NaN if a run missed the target.
         """
-        return compute_extra_rounds_to_target(self.rounds_to_target[label], self.rounds_to_target[self.baseline])
+        rounds = self.rounds_to_target
+        return compute_extra_rounds_to_target(rounds[label], rounds[self.baseline], level=self.difference_level)
 
     def compute_log_rank_p_value(self, label: str) -> float:
         """Return the p-value of the log-rank test that a strategy and the baseline reach the target equally soon."""
@@ -529,6 +538,7 @@ class Comparison:
             "baseline": self.baseline,
             "seeds": self.seeds,
             "level": CONFIDENCE_LEVEL,
+            "difference_level": self.difference_level,
             "last": self.last,
         }
         target = None if self.target is None else asdict(self.target)
@@ -592,6 +602,11 @@ def build_failed_or_empty_runs_table(comparison: Comparison) -> TextTable | None
     return TextTable("Runs with problems", ("", "seed", ""), tuple(rows)) if rows else None
 
 
+def name_difference(comparison: Comparison) -> str:
+    """Return the heading of a column of paired differences."""
+    return f"difference to {comparison.baseline}" + " (simultaneous)" * comparison.simultaneous
+
+
 def _build_metric_table(comparison: Comparison, measure: ComparisonMetric) -> TextTable:
     results, metric = comparison._results, measure.metric
     period = build_final_values_caption(comparison.last, comparison.count_evaluations_in_final_mean(measure))
@@ -615,7 +630,7 @@ def _build_metric_table(comparison: Comparison, measure: ComparisonMetric) -> Te
             ]
         rows.append(tuple(cells))
     header = ["", MEAN_HEADING, *["seeds"] * has_missing_seeds]
-    header += [f"difference to {comparison.baseline}", "p", "p (Holm)"] if is_tested else []
+    header += [name_difference(comparison), "p", "p (Holm)"] if is_tested else []
     note = note_training_examples(metric, (entry.outcome.summary for entry in comparison.entries))
     direction = f"; {measure.better_direction} is better" if measure.better_direction else ""
     title = f"{measure.title}{note} ({period}{direction if is_tested else '; not ranked'})"
@@ -645,7 +660,7 @@ def _build_rounds_to_target_table(comparison: Comparison) -> TextTable:
                 format_number(comparison.compute_log_rank_p_value(label), ".2g"),
             ]
         rows.append(tuple(cells))
-    header = ("", "median", "reached", f"difference to {comparison.baseline}", "p (log-rank)")
+    header = ("", "median", "reached", name_difference(comparison), "p (log-rank)")
     note = " (>: not reached by this round; –: undefined because a run missed the target)"
     all_runs = [run for runs in comparison.rounds_to_target.values() for run in runs]
     censored, resolution = any(run.censored for run in all_runs), max(run.evaluation_interval for run in all_runs)
@@ -678,6 +693,7 @@ def list_preparations(comparisons: Mapping[str, Comparison]) -> Preparations:
     methods = {}
     for setting, comparison in comparisons.items():
         for label, strategy in comparison.strategies.items():
-            if any(entry.label == label and entry.outcome.status != NOT_RUN for entry in comparison.entries):
+            has_run = any(entry.label == label and entry.outcome.status != NOT_RUN for entry in comparison.entries)
+            if has_run or (comparison.tuning is not None and label in comparison.tuning.best_settings_by_method):
                 methods[label, setting] = Preparation.of(label, strategy, comparison.tuning)
     return Preparations(methods)

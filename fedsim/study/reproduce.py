@@ -276,6 +276,8 @@ def reproduce(
         )
         with journal.progress.reporting():
             comparisons = run_comparison(study, runner, card.last, card.metrics, on_result)
+        simultaneous = card.intervals == "simultaneous"
+        comparisons = {setting: replace(one, simultaneous=simultaneous) for setting, one in comparisons.items()}
         outcomes = [entry.outcome for comparison in comparisons.values() for entry in comparison.entries]
         # The files of `fedsim compare` need the folder of every run.
         if all(outcome.curves is None for outcome in outcomes):

@@ -142,6 +142,8 @@ def test_tuning_runs_alone_and_shows_its_choices(shipped):
     result, _ = run(only=["tuning", "often"])
     assert [record.trial is not None for record in result.records] == [True] * 4
     assert result.comparison.tuning.as_json() == shipped.comparison.tuning.as_json()
+    alone, whole = (next(table for table in one.tables if table.title.startswith("Tuned")) for one in (result, shipped))
+    assert alone.rows == whole.rows[:2]
 
 
 def test_records_of_another_protocol_are_named_and_kept(shipped):
@@ -160,6 +162,10 @@ def test_simultaneous_intervals_share_the_risk_among_the_entries(shipped):
     difference = result.claim_results[0].difference
     assert (difference.low, difference.high) == pytest.approx(test.confidence_interval(0.975))
     assert result.summary_tables[0].rows[1][2] == result.claims_table.rows[0][2]
+    saved = json.loads((result.folder / "card.json").read_text())["settings"]["often"]
+    assert (saved["level"], saved["difference_level"]) == (0.95, 0.975)
+    assert saved["strategies"][1]["measures"]["test_loss"]["difference"] == vars(difference)
+    assert result.comparison.table.loc["stale", "test_loss_difference_low"] == difference.low
 
 
 def test_quoted_variance_is_that_of_the_models_step(shipped):

@@ -19,7 +19,6 @@ from fedsim.analysis.cards.records import RunRecord
 from fedsim.analysis.cards.summary import (
     build_difference_tables,
     build_summary_table,
-    choose_level,
     name_level,
     read_rounds_to_target,
     read_values,
@@ -93,11 +92,7 @@ class PaperReproductionResult:
     def claim_results(self) -> tuple[PaperClaimResult, ...]:
         """The result of testing each of the paper's claims against the measurements, in each of its settings."""
         return tuple(
-            _check_claim(
-                replace(claim, says=f"{claim.says} ({setting})") if setting else claim,
-                comparison,
-                choose_level(self.card, comparison),
-            )
+            _check_claim(replace(claim, says=f"{claim.says} ({setting})") if setting else claim, comparison)
             for claim in self.card.claims
             for setting, comparison in self.comparisons.items()
             if claim.setting in (None, setting)
@@ -293,7 +288,8 @@ def _describe_record(record: RunRecord) -> dict[str, Any]:
     }
 
 
-def _check_claim(claim: Claim, comparison: Comparison, level: float) -> PaperClaimResult:
+def _check_claim(claim: Claim, comparison: Comparison) -> PaperClaimResult:
+    level = comparison.difference_level
     other = claim.comparison_baseline if isinstance(claim.comparison_baseline, str) else None
     if claim.metric == ROUNDS_TO_TARGET:
         rounds = read_rounds_to_target(comparison, claim.of, other)

@@ -8,9 +8,8 @@ from collections.abc import Iterator, Sequence
 from math import nan
 
 from fedsim.analysis.cards.records import RunRecord
-from fedsim.analysis.comparison import Comparison
+from fedsim.analysis.comparison import Comparison, name_difference
 from fedsim.analysis.paired_statistics import (
-    CONFIDENCE_LEVEL,
     Paired,
     RoundsToTarget,
     compute_median_rounds_to_target,
@@ -55,7 +54,7 @@ def build_summary_table(card: Card, setting: str, comparison: Comparison, record
     """Return the table of one setting, whose title names the winner if there is one."""
     main, *others = card.shown_columns
     at = None if card.columns else card.claims[0].at
-    paired = _pair(card, comparison, main, at)
+    paired = _pair(comparison, main, at)
     rows = []
     for label in comparison.labels:
         own = [run for run in records if (run.setting, run.entry, run.trial) == (setting, label, None)]
@@ -73,7 +72,7 @@ def build_summary_table(card: Card, setting: str, comparison: Comparison, record
     header = (
         "",
         first,
-        f"difference to {comparison.baseline}" + " (simultaneous)" * (card.intervals == "simultaneous"),
+        name_difference(comparison),
         *(_name_column(card, name) for name in others),
         "seeds",
     )
@@ -89,7 +88,7 @@ def build_difference_tables(card: Card, comparisons: dict[str, Comparison]) -> I
             continue
         columns = {}
         for setting, comparison in comparisons.items():
-            differences = _pair(card, comparison, metric).differences
+            differences = _pair(comparison, metric).differences
             if any(difference.count for difference in differences.values()):
                 columns[setting or "difference"] = differences
         rows = tuple(
@@ -102,20 +101,14 @@ def build_difference_tables(card: Card, comparisons: dict[str, Comparison]) -> I
             )
 
 
-def choose_level(card: Card, comparison: Comparison) -> float:
-    """Return the confidence of each difference's interval."""
-    count = max(1, len(comparison.labels) - 1) if card.intervals == "simultaneous" else 1
-    return 1 - (1 - CONFIDENCE_LEVEL) / count
-
-
 def name_level(card: Card) -> str:
     """Return the heading for the intervals of differences."""
     return "[95 %, simultaneous]" if card.intervals == "simultaneous" else "[95 %]"
 
 
-def _pair(card: Card, comparison: Comparison, metric: str, at: RoundSelector = None) -> Paired:
+def _pair(comparison: Comparison, metric: str, at: RoundSelector = None) -> Paired:
     values = {label: dict(enumerate(read_values(comparison, metric, label, at))) for label in comparison.labels}
-    return Paired(values, comparison.baseline, level=choose_level(card, comparison))
+    return Paired(values, comparison.baseline, level=comparison.difference_level)
 
 
 def _name_row(card: Card, label: str) -> str:

@@ -118,7 +118,9 @@ def reproduce(
         typer.echo(f"\n{(result.folder / TEX_FILE).read_text('utf-8')}")
     _print_claim_verdicts(result)
     if result.not_run:
-        typer.echo(f"\n{sum(map(len, result.not_run.values()))} compared runs are missing; {JSON_FILE} lists them")
+        typer.echo(
+            f"\n{sum(map(len, result.not_run.values()))} compared runs are left for other parts; {JSON_FILE} lists them"
+        )
     typer.echo(f"\n{result.folder}/: {', '.join((JSON_FILE, HTML_FILE, TEX_FILE, PNG_FILE, SVG_FILE))}")
     for setting, comparison in result.comparisons.items():
         # The tables of --add already count the quoted runs that diverged.
