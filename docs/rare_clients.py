@@ -79,7 +79,9 @@ def draw_differences(columns: list[Column], path: Path) -> None:
     rows = -(-len(columns) // 2)
     figure = Figure(figsize=(9, 0.5 + 3.4 * rows), layout="constrained")
     lines = {}
-    for axes, column in zip(figure.subplots(rows, 2, sharex="row", sharey=True).flat, columns, strict=False):
+    for panel, column in enumerate(columns):
+        axes = figure.add_subplot(rows, 2, panel + 1)
+        axes.tick_params(labelleft=panel % 2 == 0)
         for index, (metric, paired) in enumerate(column.metrics.items()):
             differences = paired.differences.values()
             lines[METRICS[metric]] = axes.errorbar(
