@@ -101,18 +101,12 @@ def load_and_check_metrics(
     """Return the metrics of runs as a DataFrame, and a message for each requested metric that no run has."""
     from fedsim.store.queries import list_metric_names
 
-    frame = _read_metrics_dataframe(store, runs, metrics)
+    rows = store.runs() if runs is None else select_runs(store.runs(), runs)
+    frame = _build_metrics_dataframe(rows, store.values(None if runs is None else [row.run for row in rows], metrics))
     missing = [name for name in metrics or () if name not in {*frame["metric"]}]
     if not missing:
         return frame, []
-    rows = store.runs()
-    known = sorted(
-        {
-            name
-            for row in (rows if runs is None else select_runs(rows, runs))
-            for name in list_metric_names(store, row.run)
-        }
-    )
+    known = sorted({name for row in rows for name in list_metric_names(store, row.run)})
     return frame, [f"these runs have no metric {name}{did_you_mean(name, known)}" for name in missing if known]
 
 
@@ -173,8 +167,9 @@ def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -
         with suppress(ScenarioError):  # The store may have been removed or replaced.
             if store:
                 with open_database_for_reading(store) as opened:
-                    stored_ids = [row.run for row in opened.runs([*folders])]
-                    frames.append(_read_metrics_dataframe(opened, stored_ids, metrics))
+                    stored = opened.runs([*folders])
+                    stored_ids = [row.run for row in stored]
+                    frames.append(_build_metrics_dataframe(stored, opened.values(stored_ids, metrics)))
         for run in (run for run in folders if run not in stored_ids):
             frame = load_run(folders[run])
             frames.append(frame if metrics is None else frame[frame["metric"].isin(metrics)])
@@ -347,12 +342,9 @@ def _get_run_folder_and_parent(row: RunRow) -> tuple[str, ...]:
     return (str(folder), str(folder.parent))
 
 
-def _read_metrics_dataframe(store: Store, runs: Sequence[str] | None, metrics: Sequence[str] | None) -> pd.DataFrame:
+def _build_metrics_dataframe(rows: Sequence[RunRow], values: Sequence[tuple[str, int, str, float]]) -> pd.DataFrame:
     import pandas as pd
 
-    rows = store.runs()
-    ids = None if runs is None else [row.run for row in select_runs(rows, runs)]
-    values = store.values(ids, metrics)
     frame = pd.DataFrame(values, columns=["run", "round", "metric", "value"])
     for column in ("name", "strategy", "seed"):
         frame[column] = frame["run"].map({row.run: getattr(row, column) for row in rows})
