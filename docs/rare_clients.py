@@ -94,7 +94,7 @@ def draw_differences(columns: list[Column], path: Path) -> None:
             axes.set_yticks(range(len(differences)), paired.differences)
         axes.axvline(0, color="black", linewidth=0.8)
         axes.set(title=column.title, xlabel="accuracy over FedAvg's (points)")
-        axes.yaxis.set_inverted(True)
+        axes.set_ylim(len(column.labels) - 1.5, -0.5)
         axes.grid(axis="x", alpha=0.3)
     figure.legend(lines.values(), lines, loc="outside upper center", ncols=2, frameon=False)
     figure.savefig(path, dpi=130)
