@@ -238,6 +238,14 @@ def test_shipped_results_have_the_protocols_of_their_cards():
             assert set(results) <= set(map(hash_protocol, runs)), file.name
 
 
+@pytest.mark.parametrize(("name", "patterns"), [("rare-clients", 4), ("rare-clients-fashion", 2)])
+def test_saved_benchmark_is_complete_and_mostly_bracketed(name, patterns):
+    saved = json.loads((Path(__file__).parents[2] / f"docs/cards/{name}.json").read_text())
+    assert (saved["form"], saved["not_run"], len(saved["runs"])) == ("full", {}, patterns * 9 * (24 + 10))
+    verdicts = [verdict for part in saved["settings"].values() for verdict in part["tuning"]["verdicts"].values()]
+    assert verdicts.count("bracketed") >= 0.8 * patterns * 9
+
+
 def look_up(results, run):
     return results.get(hash_protocol(run))
 

@@ -84,3 +84,11 @@ def test_any_scores_keep_the_search_within_its_budget_and_ranges(budget, random)
     scores = search(space, lambda *_: random.choice([nan, 0.1, random.random()]), budget)[2]
     assert sum(map(len, scores.values())) <= budget
     assert all(0 <= share < 1 and count >= 1 and type(count) is int for _, _, share, count, _ in scores)
+
+
+@pytest.mark.parametrize("factor", [0.5, 2])
+def test_trials_along_the_ridge_do_not_bracket_the_length_of_the_step(factor):
+    space, best = Space(RATES), (0.1, 3)
+    scores = {best: [0.6], (0.3, 1): [0.5], (0.03, 10): [0.5], (0.1 * factor, 3): [0.4]}
+    assert find_open_axes(space, scores, best) == [0, 1]
+    assert find_open_axes(space, scores | {(0.1 / factor, 3): [0.4]}, best) == []

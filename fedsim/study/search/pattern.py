@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product
-from math import inf, isfinite
+from math import inf, isclose, isfinite, prod
 from typing import Literal
 
 from fedsim.analysis.tuning import rank_scores
@@ -178,6 +178,21 @@ def _is_tried(space: Space, scores: Scores, best: Point, k: int, factor: float) 
     return any(all(j == k or is_near(j, value) for j, value in enumerate(point)) for point in side)
 
 
+def _is_product_tried(space: Space, scores: Scores, best: Point, factor: float) -> bool:
+    """Return whether a nearby point lies on one side of `best` in the product of the rates.
+
+    Points along the ridge lie on both sides of each rate, but tell nothing about a longer or shorter step.
+    """
+    rates = space.find_axes("rate")
+    products = {point: prod(point[k] for k in rates) for point in scores}
+    side = {
+        point: scores[point]
+        for point, value in products.items()
+        if (value - products[best]) * (factor - 1) > 0 and not isclose(value, products[best])
+    }
+    return any(_is_tried(space, side, best, k, factor) for k in rates)
+
+
 def _choose_repeats(scores: Scores, repeats: int) -> list[Point]:
     """Give the best points a second seed, and with a third of the repeats, the best of those a third."""
     left = repeats - sum(len(seeds) - 1 for seeds in scores.values())
@@ -197,6 +212,10 @@ def find_open_axes(space: Space, scores: Scores, best: Point) -> list[int]:
 
     def is_closed(k: int, factor: float) -> bool:
         beyond = space.move(best, {k: factor})
-        return _is_tried(space, scores, best, k, factor) or beyond == best or not space.is_valid(beyond)
+        if beyond == best or not space.is_valid(beyond):
+            return True
+        if space.axes[k].kind == "rate" and not _is_product_tried(space, scores, best, factor):
+            return False
+        return _is_tried(space, scores, best, k, factor)
 
     return [k for k in numeric if not (is_closed(k, 1 / FINE) and is_closed(k, FINE))]
