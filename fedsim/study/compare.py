@@ -277,7 +277,7 @@ def _tune(parts: Sequence[_SettingPlan], runner: StudyRunner, last: int, on_resu
             reused = [index for index, outcome in finished.items() if outcome.status != NOT_RUN]
             note = f", {len(reused)} of them finished before" if reused else ""
             if selected := [*reused, *jobs]:
-                keys = dict.fromkeys(key for index in selected for key in runs[index].trial or ())
+                keys = dict.fromkeys(key for index in jobs or reused for key in runs[index].trial or ())
                 runner.report(f"tuning {', '.join(keys)}: {len(selected)} runs{note}")
 
         def record(index: int, outcome: RunResult) -> None:
