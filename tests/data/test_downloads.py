@@ -121,7 +121,7 @@ def test_a_dataset_is_downloaded_once_and_loads(
 
 
 @pytest.mark.parametrize("name", PUBLISHED)
-def test_from_accepts_the_official_files(name: str, server: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_from_accepts_the_official_files(name, server, monkeypatch, capsys):
     source = published(name, server, monkeypatch)
     file = Path("served", source.downloads[0].name)
     for given in ("served", str(file)):
@@ -132,6 +132,7 @@ def test_from_accepts_the_official_files(name: str, server: str, monkeypatch: py
     assert main(["data", "get", name, "--from", str(file)]) == 2
     file.unlink()
     assert main(["data", "get", name, "--from", "served"]) == 2
+    assert "set data.path" in capsys.readouterr().err
     assert not source.is_downloaded
     assert not REQUESTS
 

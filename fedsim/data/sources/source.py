@@ -250,7 +250,10 @@ class Source:
                 _unpack_publisher_files(file_set, files, into)
                 return
         lacking = [download.name for download in self.downloads if not (folder / download.name).is_file()]
-        raise ScenarioError(f"{folder} lacks {', '.join(lacking) or f'the files of {self.package_name}'}")
+        raise ScenarioError(
+            f"{folder} lacks {', '.join(lacking) or f'the files of {self.package_name}'}; --from takes the files as "
+            "they were published. For an unpacked copy, set data.path of a dataset that has it, such as cifar10 or idx"
+        )
 
     if TYPE_CHECKING:  # Names of release 0.2.
         missing = describe_missing_download
