@@ -283,6 +283,9 @@ def reproduce(
         if all(outcome.curves is None for outcome in outcomes):
             write_results(scenario, folder, comparisons)
         hours = 0.0 if all(outcome.was_reused for outcome in outcomes) else (monotonic() - began) / 3600
+        hours += earlier_hours * any(outcome.was_reused for outcome in outcomes)
+        # Only the records know of parts that were interrupted, or that ran in another folder.
+        hours = max(hours, sum(run.seconds for run in journal.used.values()) / 3600 / cores)
         changed = [*map(_format_scenario_override, overrides)]
         changed += [] if seeds is None else [f"seeds {', '.join(map(str, study.seeds))}"]
         result = PaperReproductionResult(
@@ -292,7 +295,7 @@ def reproduce(
             quick=quick,
             overrides=tuple(changed),
             data_hashes=_hash_data_by_setting(study, comparisons, journal.data_hashes),
-            hours=hours + earlier_hours * any(outcome.was_reused for outcome in outcomes),
+            hours=hours,
             cores=cores,
             settings={part.setting.name: comparisons[part.setting.label] for part in study.parts},
             records=tuple(sorted(journal.used.values(), key=lambda run: (run.setting, run.entry, run.seed, run.key))),

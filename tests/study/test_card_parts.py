@@ -180,6 +180,28 @@ def test_quoted_variance_is_that_of_the_models_step(shipped):
     assert adam[3] == "–"
 
 
+@pytest.mark.parametrize(
+    ("changes", "has_estimate"),
+    [
+        (["compare.1.strategy=gossip"], False),
+        (["compare.1.strategy=fedbuff", "compare.1.server={kind: buffered, buffer: 2}", "devices={}"], False),
+        (["evaluate.held_out=0.25", "evaluate.clients=2", "data.test_per_client=0.2"], True),
+    ],
+)
+def test_variance_column_is_empty_only_without_an_estimate(shipped, changes, has_estimate):
+    columns = "card.columns=[test_accuracy, sampling_variance]"
+    result, _ = run("card.tune=null", "probe=null", columns, *changes, only=["often", "seed=1"])
+    plain, other = (row[3] for row in result.summary_tables[0].rows)
+    assert float(plain) > 0
+    assert float(other) > 0 if has_estimate else other == "–"
+
+
+def test_hours_include_parts_that_ran_elsewhere(shipped):
+    lines = Path("results/tiny.jsonl").read_text().splitlines()
+    Path("parts.jsonl").write_text("".join(json.dumps(json.loads(line) | {"seconds": 900}) + "\n" for line in lines))
+    assert [run(record="parts.jsonl")[0].hours for _ in range(2)] == [4, 4]
+
+
 def test_added_copy_of_a_baseline_gets_its_row_and_nothing_else_is_trained(shipped, capsys):
     write_data("copy.npz", shuffle=1)
     command = "reproduce tiny.yaml --add ./mine.py:Mine --only often --set data.path=copy.npz --parallel 1"
