@@ -246,6 +246,14 @@ def test_saved_benchmark_is_complete_and_mostly_bracketed(name, patterns):
     assert verdicts.count("bracketed") >= 0.8 * patterns * 9
 
 
+@pytest.mark.parametrize(
+    ("name", "runs"), [("wang2024-cifar10", 7), ("li2022-fashion", 12), ("karimireddy2022-mnist", 12)]
+)
+def test_saved_card_has_every_entry_and_seed(name, runs):
+    saved = json.loads((Path(__file__).parents[2] / f"docs/cards/{name}.json").read_text())
+    assert (saved["form"], saved["not_run"], len(saved["runs"])) == ("full", {}, runs)
+
+
 def look_up(results, run):
     return results.get(hash_protocol(run))
 
