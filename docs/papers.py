@@ -184,7 +184,7 @@ def _format_published(results: Mapping[str, Result], *, headline: bool = False) 
     numbers = [number for name in SOURCES for number in results[name]["published"] if number["tolerance"] is not None]
     met, missed = (sum(number["verdict"] == verdict for number in numbers) for verdict in ("met", "missed"))
     rest = len(numbers) - met - missed
-    count = f"Of {len(numbers)} published values, fedsim meets {met} and misses {missed}"
+    count = f"Of {len(numbers)} published values with a tolerance, fedsim meets {met} and misses {missed}"
     count += f"; {rest} lack the runs for a verdict" * bool(rest)
     return f"{count}. An excerpt:\n\n" + _format_table(header[:5], [row[:5] for row in rows[:8]])
 

@@ -2,7 +2,7 @@
 # The FedAU experiment (Wang & Ji, ICLR 2024): CIFAR-10, 250 clients whose participation depends on their labels.
 #
 #   fedsim data get cifar10
-#   fedsim reproduce wang2024-cifar10 --only "fedau, K = 50" --only participants
+#   fedsim reproduce wang2024-cifar10
 #
 # The step sizes are the authors' (README.md in their code) and barely stable: with `init: kaiming` and black padding,
 # training diverges at once. For the paper's other participation processes, with the same probabilities:
