@@ -103,7 +103,9 @@ def save_results(folders: Sequence[str]) -> None:
 
 
 def _read_results() -> dict[str, Result]:
-    return {path.stem: json.loads(path.read_text()) for path in sorted(SAVED_RESULTS.glob("*.json"))}
+    # Sort without the suffix, so that a card comes before its variants, which link to it for their source.
+    paths = sorted(SAVED_RESULTS.glob("*.json"), key=lambda path: path.stem)
+    return {path.stem: json.loads(path.read_text()) for path in paths}
 
 
 def draw_curves(result: Result, files: Sequence[Path], path: Path) -> None:
