@@ -59,6 +59,7 @@ RULES_BY_FORMAT = {
     2: replace(KERNELS_OF_0_3, head_by_order=False),  # Release 0.3
     3: _RELEASE_0_4,
     4: _RELEASE_0_5,
-    5: CURRENT_RULES,
+    5: CURRENT_RULES,  # Release 0.6
+    6: CURRENT_RULES,
 }
 """The rules of each release, by the format of the run folders that it writes."""

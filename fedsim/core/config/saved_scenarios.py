@@ -1,6 +1,6 @@
 """Turn off newer validation and parsing rules while fedsim reads the scenario of a run that has already started.
 
-The format of the run folder tells which release began a run: 1 is release 0.1 or 0.2, 2 is 0.3, 3 is 0.4 and 4 is 0.5.
+The format of the run folder tells which release began a run: 1 is release 0.1 or 0.2, 2 is 0.3, 3 is 0.4, and so on.
 The recorded version does not, because 0.3 calls itself 0.2.0.
 """
 

@@ -297,8 +297,8 @@ def _upgrade_run_metadata_from_format_1(metadata: dict[str, Any]) -> dict[str, A
     return {"inputs": None, "scenario_hash": None, **metadata, "first_format": 1}
 
 
-# Formats 3 and 4 need no conversion. They mark the runs that read and round as releases 0.4 and 0.5 do.
-RUN_FORMAT = VersionedFormat("run folder", (_upgrade_run_metadata_from_format_1, dict, dict, dict))
+# Formats from 3 on need no conversion. Each marks the runs that read and round as one release does.
+RUN_FORMAT = VersionedFormat("run folder", (_upgrade_run_metadata_from_format_1, dict, dict, dict, dict))
 KERNEL_RULES = 2
 """Marks a run that chooses its PyTorch kernel as release 0.4 does. Later changes follow from the folder's format."""
 METADATA_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
