@@ -17,6 +17,7 @@ from hypothesis import HealthCheck, settings
 
 from fedsim.backends.ray.session import LOCAL_ENVIRONMENT
 from fedsim.system.garbage_collection import raise_gc_threshold
+from tests import declared
 from tests.costs import Costs
 from tests.fork_servers import get_shared_server
 from tests.scheduling import Scheduling
@@ -52,7 +53,8 @@ clean_up_session(folder)
 """
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(declared)
     parser.addoption("--costs", metavar="FILE", help="append each test's CPU time, wall time and name to FILE")
 
 

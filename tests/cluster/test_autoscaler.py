@@ -25,7 +25,6 @@ pytestmark = [
     pytest.mark.cluster,
     pytest.mark.ray,
     pytest.mark.slow,
-    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]
 ADDRESS = f"10.77.0.11:{PORT}"
 SCENARIO: dict[str, Any] = {

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -19,15 +18,12 @@ SECRETS = {
     "POSTGRES_PASSWORD": "three",
     "POSTGRES_ADMIN_PASSWORD": "four",
 }
-COMPOSE = shutil.which("docker-compose")
-needs_compose = pytest.mark.skipif(COMPOSE is None, reason="needs docker-compose (apt-get install docker-compose)")
 
 
 def _config(secrets: dict[str, str], *profiles: str) -> subprocess.CompletedProcess[str]:
-    assert COMPOSE is not None
     words = [word for profile in profiles for word in ("--profile", profile)]
     command = [
-        COMPOSE,
+        "docker-compose",
         "--env-file",
         str(ROOT / ".env.example"),
         "-f",
@@ -48,7 +44,7 @@ def services() -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@needs_compose
+@pytest.mark.needs("docker-compose")
 @pytest.mark.parametrize(
     "secret", [name if name == "FEDSIM_TOKEN" else pytest.param(name, marks=pytest.mark.full) for name in SECRETS]
 )
@@ -58,14 +54,14 @@ def test_compose_requires_every_secret(secret: str) -> None:
     assert f"set {secret} in .env" in done.stderr
 
 
-@needs_compose
+@pytest.mark.needs("docker-compose")
 def test_every_open_port_is_on_loopback(services: dict[str, Any]) -> None:
     ports = {name: service["ports"] for name, service in services.items() if "ports" in service}
     assert sorted(ports) == ["metrics", "prometheus"]
     assert all(str(port).startswith("127.0.0.1:") for given in ports.values() for port in given)
 
 
-@needs_compose
+@pytest.mark.needs("docker-compose")
 def test_ray_services_have_a_token_shared_memory_and_health_checks(services: dict[str, Any]) -> None:
     for name in ("ray-head", "ray-worker", "ray-worker-gpu"):
         service = services[name]
@@ -77,7 +73,7 @@ def test_ray_services_have_a_token_shared_memory_and_health_checks(services: dic
     assert device["capabilities"] == ["gpu"]
 
 
-@needs_compose
+@pytest.mark.needs("docker-compose")
 def test_services_have_dependencies_and_optional_profiles(services: dict[str, Any]) -> None:
     profiles = {name: service["profiles"] for name, service in services.items() if "profiles" in service}
     assert profiles == {"ray-worker-gpu": ["gpu"], "prometheus": ["prometheus"]}
@@ -87,7 +83,7 @@ def test_services_have_dependencies_and_optional_profiles(services: dict[str, An
     assert services["metrics"]["depends_on"] == {"postgres": {"condition": "service_healthy"}}
 
 
-@needs_compose
+@pytest.mark.needs("docker-compose")
 def test_every_service_drops_privileges_and_has_limits(services: dict[str, Any]) -> None:
     for name, service in services.items():
         assert service["cap_drop"] == ["ALL"], name
@@ -98,21 +94,21 @@ def test_every_service_drops_privileges_and_has_limits(services: dict[str, Any])
         assert {"mem_limit", "cpus", "pids_limit"} <= set(service), name
 
 
-@needs_compose
+@pytest.mark.needs("docker-compose")
 def test_third_party_images_have_pinned_versions(services: dict[str, Any]) -> None:
     images = {service["image"] for service in services.values() if not service["image"].startswith("fedsim:")}
     assert len(images) == 2
     assert all(re.search(r":v?\d+\.\d+", image) for image in images)
 
 
-@needs_compose
+@pytest.mark.needs("docker-compose")
 def test_only_the_database_service_has_the_superuser_password(services: dict[str, Any]) -> None:
     knowing = [name for name, service in services.items() if "four" in service.get("environment", {}).values()]
     assert knowing == ["postgres"]
     assert services["postgres"]["environment"]["POSTGRES_USER"] != "fedsim"
 
 
-@needs_compose
+@pytest.mark.needs("docker-compose")
 def test_the_example_settings_work_on_a_machine_with_one_core(services: dict[str, Any]) -> None:
     assert all(float(service["cpus"]) <= 1 for service in services.values())
 
@@ -125,7 +121,7 @@ def test_one_service_builds_each_fedsim_image_and_the_gpu_worker_has_cuda() -> N
     assert {(service["image"], service["pull_policy"]) for service in ours} == {(tag, "never") for tag, _ in built}
 
 
-@needs_compose
+@pytest.mark.needs("docker-compose")
 def test_ray_containers_can_write_datasets_and_model_weights(services: dict[str, Any]) -> None:
     for name in ("ray-head", "ray-worker", "ray-worker-gpu"):
         assert "cache:/home/fedsim/.cache:rw" in services[name]["volumes"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -21,7 +20,6 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.faults,
     pytest.mark.timeout(1800),  # On a busy machine, it takes ten times as long.
-    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]
 ROOT = Path(__file__).parents[2]
 ADDRESS = "127.0.0.1:39091"

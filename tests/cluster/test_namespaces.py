@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,7 +18,6 @@ pytestmark = [
     pytest.mark.ray,
     pytest.mark.slow,
     pytest.mark.faults,
-    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]
 DRIVER = Path(__file__).with_name("driver.py")
 SCENARIO: dict[str, Any] = {

@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.cluster,
     pytest.mark.slow,
     pytest.mark.full,
-    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
+    pytest.mark.needs("slurm"),
 ]
 ROOT = Path(__file__).parents[2]
 SCENARIO: dict[str, Any] = {

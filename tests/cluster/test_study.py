@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 import time
 from collections import Counter
@@ -22,7 +21,6 @@ pytestmark = [
     pytest.mark.ray,
     pytest.mark.slow,
     pytest.mark.faults,
-    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]
 TOKEN = "0123456789abcdef" * 4
 SCENARIO: dict[str, Any] = {

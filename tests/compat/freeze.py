@@ -9,7 +9,6 @@ RELEASE, such as 0.3, is needed if the commit states another version.
 
 from __future__ import annotations
 
-import io
 import os
 import shutil
 import subprocess
@@ -26,8 +25,7 @@ RELEASES = HERE / "releases"
 def check_out(commit: str, tree: Path) -> str:
     """Put the source of a commit into `tree`, make it look installed, and return its version."""
     archive = subprocess.run(["git", "archive", commit], cwd=HERE.parents[1], check=True, capture_output=True).stdout
-    with tarfile.open(fileobj=io.BytesIO(archive)) as source:
-        source.extractall(tree, filter="data")
+    subprocess.run(["tar", "-xf", "-"], input=archive, cwd=tree, check=True)
     project = tomllib.loads((tree / "pyproject.toml").read_text())["project"]
     info = tree / f"{project['name'].replace('-', '_')}-{project['version']}.dist-info"
     info.mkdir()

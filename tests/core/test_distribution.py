@@ -6,7 +6,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
 import tomllib
 import zipfile
 from pathlib import Path
@@ -62,8 +61,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     subprocess.run([*git, "init", "-q"], check=True)
     subprocess.run([*git, "commit", "-q", "--allow-empty", "--no-gpg-sign", "-m", "Start"], check=True)
     archive = build("build_sdist", destination / "checkout", destination)
-    with tarfile.open(archive) as file:
-        file.extractall(destination, filter="data")
+    subprocess.run(["tar", "-xzf", archive], cwd=destination, check=True)
     return destination / archive.name.removesuffix(".tar.gz")
 
 

@@ -105,6 +105,7 @@ def test_all_mirrors_but_that_of_svhn_use_https() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in PUBLISHED if name != "heart-disease"])  # The server has images.
+@pytest.mark.needs("openssl")
 def test_a_dataset_is_downloaded_once_and_loads(
     name: str, server: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -121,6 +122,7 @@ def test_a_dataset_is_downloaded_once_and_loads(
 
 
 @pytest.mark.parametrize("name", PUBLISHED)
+@pytest.mark.needs("openssl")
 def test_from_accepts_the_official_files(name, server, monkeypatch, capsys):
     source = published(name, server, monkeypatch)
     file = Path("served", source.downloads[0].name)
@@ -137,6 +139,7 @@ def test_from_accepts_the_official_files(name, server, monkeypatch, capsys):
     assert not REQUESTS
 
 
+@pytest.mark.needs("openssl")
 def test_from_accepts_an_alternative_archive(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     source = published("cifar100", server, monkeypatch)
     (python,) = source.alternatives
@@ -146,6 +149,7 @@ def test_from_accepts_an_alternative_archive(server: str, monkeypatch: pytest.Mo
     assert source.has_valid_checksums()
 
 
+@pytest.mark.needs("openssl")
 def test_a_downloaded_copy_has_the_hash_of_the_same_files_at_a_path(
     server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,6 +157,7 @@ def test_a_downloaded_copy_has_the_hash_of_the_same_files_at_a_path(
     assert scenario_hash(scenario("cifar10")) == scenario_hash(scenario("cifar10", path="cache/cifar10"))
 
 
+@pytest.mark.needs("openssl")
 def test_the_next_mirror_is_tried(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     source = published("cifar10", server, monkeypatch)
     (one,) = source.downloads
@@ -165,12 +170,14 @@ def test_the_next_mirror_is_tried(server: str, monkeypatch: pytest.MonkeyPatch) 
     assert replace(source, downloads=[replace(one, mirrors=[*failing, server])]).download_to_cache(source="publisher")
 
 
+@pytest.mark.needs("openssl")
 def test_an_untrusted_certificate_is_rejected(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("REQUESTS_CA_BUNDLE")
     with pytest.raises(ScenarioError, match="CERTIFICATE_VERIFY_FAILED"):
         published("mnist", server, monkeypatch).download_to_cache(source="publisher")
 
 
+@pytest.mark.needs("openssl")
 def test_finished_files_survive_a_failure_and_damage_is_repaired(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     source = published("mnist", server, monkeypatch)
     last = Path("served", source.downloads[-1].name)
@@ -186,6 +193,7 @@ def test_finished_files_survive_a_failure_and_damage_is_repaired(server: str, mo
     assert source.has_valid_checksums()
 
 
+@pytest.mark.needs("openssl")
 def test_a_copy_from_a_package_is_kept(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     source = published("fashion-mnist", server, monkeypatch)
     # Debian's files hold the same data, but are compressed differently.
@@ -208,6 +216,7 @@ def test_a_copy_from_a_package_is_kept(server: str, monkeypatch: pytest.MonkeyPa
         (["cifar10"], "web", "FEDSIM_DATA_SOURCE"),
     ],
 )
+@pytest.mark.needs("openssl")
 def test_a_source_that_does_not_exist_is_rejected(
     words: list[str],
     variable: str,

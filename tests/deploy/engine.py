@@ -61,7 +61,6 @@ class Engine:
 @contextmanager
 def start_engine(folder: Path) -> Iterator[Engine]:
     """Run dockerd in its own namespaces, so that its containers, mounts and firewall rules end with it."""
-    assert shutil.which("dockerd"), "install docker.io (.ci/system does)"
     folder.mkdir()
     (folder / "daemon.json").write_text(f'{{"deprecated-key-path": "{folder}/key.json"}}')
     # The path of a socket must be short.

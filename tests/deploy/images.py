@@ -27,7 +27,6 @@ class Images:
     """The images in `folder`. A later build there reuses the layers whose inputs have not changed."""
 
     def __init__(self, folder: Path) -> None:
-        assert shutil.which("buildah"), "install buildah and debootstrap (.ci/system does)"
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
         self._lock = FileLock(folder / "lock")

@@ -18,7 +18,13 @@ import fedsim
 from tests.deploy.engine import OPEN_FILES, Engine, start_engine, wait_for
 from tests.deploy.images import ROOT, run
 
-pytestmark = [pytest.mark.full, pytest.mark.cluster, pytest.mark.faults, pytest.mark.timeout(3600)]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.cluster,
+    pytest.mark.faults,
+    pytest.mark.timeout(3600),
+    pytest.mark.needs("buildah", "debootstrap", "dockerd", "docker-compose", "curl"),
+]
 ROUNDS = 300
 PACED = """
 import pathlib, time

@@ -71,7 +71,8 @@ def test_the_files_that_the_dockerfile_copies_install_and_run_the_quickstart(tmp
 
 
 @pytest.mark.full
-@pytest.mark.cluster  # needs root
+@pytest.mark.cluster
+@pytest.mark.needs("buildah", "debootstrap")
 @pytest.mark.timeout(3600)
 def test_buildah_builds_the_image_and_the_quickstart_runs_in_it(images: Images) -> None:
     container = images.buildah("from", "--pull-never", images.build_fedsim())

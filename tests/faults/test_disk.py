@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import sqlite3
 import subprocess
@@ -21,7 +20,6 @@ from tests.engine.matrix import full_except
 from tests.faults.helpers import assert_as_undisturbed, build_scenario, undisturbed
 
 pytestmark = pytest.mark.faults
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system")
 
 
 @pytest.fixture
@@ -34,7 +32,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(place)], check=True)
 
 
-@needs_root
+@pytest.mark.needs("root")
 @pytest.mark.parametrize(
     "point", full_except(["record", "checkpoint.open", "checkpoint.nodes", "checkpoint.manifest"], 0, 2)
 )
@@ -57,7 +55,7 @@ def test_full_disk_exits_with_code_8_and_run_resumes(point: str, disk: Path) -> 
     assert_as_undisturbed(resume(disk / "run"), undisturbed("fedstale"))
 
 
-@needs_root
+@pytest.mark.needs("root")
 def test_read_only_folder_is_rejected_before_start(disk: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = disk.parent / "s.yaml"
     file.write_text(json.dumps(build_scenario("fedstale")))

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.needs("ps")
 SCRIPT = Path(__file__).parents[2] / "examples" / "flower_deployment" / "deploy.py"
 LAUNCHER = """
 import sys, deploy

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -20,8 +19,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 
 from tests.gpu import simulated_cuda
+from tests.needs import explain_missing
 
 PIPES = "FEDSIM_TEST_GPU_PIPES"
 """Set in the child process: the file descriptors on which it reads requests and writes reports."""
@@ -72,10 +73,8 @@ def _needs_gpu(item: pytest.Item | None) -> bool:
 
 
 def _why_no_device() -> str | None:
-    import torch
-
     if torch.version.cuda is None:
-        return None if shutil.which(os.environ.get("CXX", "g++")) else "the simulated GPU needs g++"
+        return explain_missing("g++")
     # NVML counts the GPUs without initializing CUDA in this process.
     return None if torch.cuda.device_count() else "there is no GPU, and the simulated one needs PyTorch's CPU build"
 
@@ -89,13 +88,15 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     if _needs_gpu(item):
         item.add_marker("gpu")
         item.add_marker("slow")
+        if torch.version.cuda is None or simulated_cuda.installed():
+            item.add_marker(pytest.mark.needs("g++"))  # It builds the simulated device.
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if not _needs_gpu(item):
         return
     if PIPES not in os.environ:  # the test was not sent to the child process
-        (pytest.fail if os.environ.get("CI") else pytest.skip)(str(_why_no_device()))
+        (pytest.fail if item.config.getoption("require_needs") else pytest.skip)(str(_why_no_device()))
     if item.get_closest_marker("simulated") and not simulated_cuda.installed():
         pytest.skip("needs the simulated device, and this is a real GPU")
 
@@ -105,8 +106,6 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     """In the parent process: let the child run a test of this folder, and log its reports."""
     if not _needs_gpu(item) or PIPES in os.environ or _why_no_device():
         return None
-    import torch
-
     config = item.config
     if CHILD not in config.stash:
         config.stash[CHILD] = Child(item.session, {} if torch.version.cuda else simulated_cuda.environment())

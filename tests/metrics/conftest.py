@@ -15,6 +15,7 @@ from sqlalchemy import create_engine, text
 
 from fedsim.metrics import RoundDone, RunStarted
 from fedsim.store.database import Store
+from tests.declared import find_program
 
 
 def started(run: str = "a", **changes: object) -> RunStarted:
@@ -34,12 +35,7 @@ def closed_address() -> Iterator[str]:
         yield f"127.0.0.1:{reserved.getsockname()[1]}"
 
 
-def _binaries() -> Path | None:
-    found = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
-    if found:
-        return found[-1].parent
-    near = shutil.which("initdb")
-    return Path(near).resolve().parent if near else None
+ON_POSTGRESQL = pytest.param("postgresql", marks=pytest.mark.needs("postgresql"))
 
 
 @dataclass(frozen=True)
@@ -64,9 +60,7 @@ def postgres_server() -> Iterator[Server]:
     if given:
         yield Server(given, lambda: _drop_connections(given))
         return
-    binaries = _binaries()
-    if binaries is None:
-        pytest.fail("the store is tested on PostgreSQL too: set FEDSIM_TEST_POSTGRES, or install Debian's postgresql")
+    binaries = Path(find_program("postgresql")).resolve().parent
     folder = Path(tempfile.mkdtemp(prefix="fedsim-pg-"))
     # The server does not run as root. Debian's package creates the user postgres.
     owner = pwd.getpwnam("postgres") if os.getuid() == 0 else pwd.getpwuid(os.getuid())
@@ -102,7 +96,7 @@ def postgres(postgres_server: Server) -> str:
     return postgres_server.url
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=["sqlite", ON_POSTGRESQL])
 def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """The address of an empty store of each kind."""
     if request.param == "sqlite":

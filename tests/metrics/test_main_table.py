@@ -215,6 +215,7 @@ def test_labels_stay_text(labeled):
 
 
 @pytest.mark.slow
+@pytest.mark.needs("pdflatex")
 def test_the_main_table_fits_a_column_in_pdflatex(labeled):
     store_run(labeled / "mifa", "mifa", 1, 0, 0.1, status="diverged")
     assert main(["table", "study", "--columns", f"data.dataset,{ALPHA}", "--percent", "--out", "main.tex"]) == 0

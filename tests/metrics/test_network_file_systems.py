@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import sqlite3
 import subprocess
 import sys
@@ -178,7 +177,6 @@ def test_eight_processes_lose_no_row_without_locks(tmp_path: Path, without_locks
 
 @pytest.fixture
 def fuse_mount(tmp_path: Path) -> Iterator[Path]:
-    assert shutil.which("bindfs"), "install bindfs (.ci/system does)"
     for name in ("disk", "mount"):
         (tmp_path / name).mkdir()
     subprocess.run(["bindfs", tmp_path / "disk", tmp_path / "mount"], check=True)
@@ -187,7 +185,7 @@ def fuse_mount(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.full
-@pytest.mark.cluster  # needs root
+@pytest.mark.needs("root", "bindfs")
 def test_eight_processes_lose_no_row_on_a_real_fuse_mount(fuse_mount: Path) -> None:
     assert_eight_writers_lose_nothing(fuse_mount / "fedsim.db", {})
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import socket
 import subprocess
 import tempfile
@@ -20,10 +19,10 @@ from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.store import sqlalchemy_engines
 from fedsim.store.database import Store
 from fedsim.store.sink import DatabaseSink
-from tests.metrics.conftest import done, started
+from tests.declared import find_program
+from tests.metrics.conftest import ON_POSTGRESQL, done, started
 
-# The id lets ./check leave these tests out on a machine without PostgreSQL.
-on_postgresql = pytest.mark.parametrize("address", ["postgresql"], indirect=True)
+on_postgresql = pytest.mark.parametrize("address", [ON_POSTGRESQL], indirect=True)
 
 
 def settings(store: Store) -> tuple[str, ...]:
@@ -64,8 +63,7 @@ def test_the_variables_of_libpq_reach_the_server(address: str, monkeypatch: pyte
 @pytest.fixture(params=["session", "transaction"])
 def pgbouncer(request: pytest.FixtureRequest, address: str) -> Iterator[str]:
     """The URL of a PgBouncer. With transaction pooling, all its clients share one server connection."""
-    program = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
-    assert program, "install pgbouncer (.ci/system does)"
+    program = find_program("pgbouncer")
     url = make_url(address)
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -95,6 +93,7 @@ def is_listening(port: int) -> bool:
 
 
 @on_postgresql
+@pytest.mark.needs("pgbouncer")
 def test_two_writers_work_through_pgbouncer(pgbouncer: str) -> None:
     with Store(pgbouncer) as first, Store(pgbouncer) as second:
         first.write([started("a"), started("b")])

@@ -232,6 +232,7 @@ def test_a_store_in_a_folder_that_cannot_be_written_is_read(tmp_path: Path, monk
         assert [path.name for path in tmp_path.iterdir()] == [file.name]
 
 
+@pytest.mark.needs("postgresql")
 def test_a_server_that_dropped_its_connections_is_reached_again(postgres: str, address: str) -> None:
     with Store(address) as store:
         store.write([started(), done(1)])

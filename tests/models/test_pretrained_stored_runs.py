@@ -23,7 +23,8 @@ FULL = [pytest.param(name, marks=pytest.mark.full) for name in ("cut-prompts", "
 @pytest.fixture
 def project(tmp_path, monkeypatch):
     with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has no filters.
+        archive.extractall(tmp_path)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub/hub"))
     yield lambda name: monkeypatch.chdir(tmp_path / name)

@@ -138,8 +138,8 @@ def narrow_vectors():
     library.load_library().fedsim_choose_vectors(was_wide)
 
 
-def full(*values, id):
-    return pytest.param(*values, id=id, marks=pytest.mark.full)
+def full(*values, id, needs=()):
+    return pytest.param(*values, id=id, marks=[pytest.mark.full, *map(pytest.mark.needs, needs)])
 
 
 @pytest.mark.slow
@@ -151,10 +151,10 @@ def full(*values, id):
         pytest.param("cc", [*build.PORTABLE_FLAGS, "-O1"], [], 10, id="portable"),
         full("gcc", [*build.PORTABLE_FLAGS, *SANITIZERS, EMULATES_WIDE], [], 120, id="portable-sanitizers"),
         full("gcc", VECTORS, [], 20, id="gcc"),
-        full("clang", VECTORS, [], 60, id="clang"),
-        full("clang", build.PORTABLE_FLAGS, [], 60, id="clang-portable"),
-        full("aarch64-linux-gnu-gcc", ["-static"], ["qemu-aarch64"], 60, id="gcc-neon"),
-        full("clang", [*ARM, "-static"], ["qemu-aarch64"], 60, id="clang-neon"),
+        full("clang", VECTORS, [], 60, id="clang", needs=["clang"]),
+        full("clang", build.PORTABLE_FLAGS, [], 60, id="clang-portable", needs=["clang"]),
+        full("aarch64-linux-gnu-gcc", ["-static"], ["qemu-aarch64"], 60, id="gcc-neon", needs=["arm-gcc", "qemu"]),
+        full("clang", [*ARM, "-static"], ["qemu-aarch64"], 60, id="clang-neon", needs=["clang", "arm-gcc", "qemu"]),
     ],
 )
 def test_another_build_gives_the_same_bits(compiler, flags, emulator, seeds, tmp_path):

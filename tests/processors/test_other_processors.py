@@ -32,9 +32,9 @@ WORDS = ("bit", "identical", "same_result", "serial", "alone", "separate", "join
 ALL = [
     "tests",
     "-k",
-    f"({' or '.join(WORDS)} or zero_delay) and not (other_processors or another_build or postgresql or pgbouncer)",
+    f"({' or '.join(WORDS)} or zero_delay) and not (other_processors or another_build)",
     "-m",
-    "not (ray or cluster or browser or gpu or faults)",
+    "not (ray or needs or gpu or faults)",
 ]
 
 

@@ -118,6 +118,7 @@ def test_events_are_stored_once_when_the_service_is_killed(tmp_path: Path) -> No
 
 
 @pytest.mark.full
+@pytest.mark.needs("postgresql")
 def test_events_are_stored_once_when_postgresql_restarts(postgres_server: Server, tmp_path: Path) -> None:
     engine = create_engine(postgres_server.url.replace("postgresql://", "postgresql+psycopg://"))
     with engine.begin() as connection:

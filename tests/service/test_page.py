@@ -21,6 +21,7 @@ from fedsim.metrics.client_scores import ClientScores
 from fedsim.service.access_control import AccessRules
 from fedsim.store import tags
 from fedsim.store.database import Store
+from tests.declared import find_program
 from tests.service.conftest import TOKEN, listening, run_started
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
@@ -39,8 +40,7 @@ BUSY_MS = 120_000
 
 
 def browser_program() -> str:
-    found = [path for path in ("/usr/bin/chromium", "/usr/bin/chromium-browser") if Path(path).exists()]
-    return os.environ.get("FEDSIM_TEST_CHROMIUM") or (found[0] if found else "/usr/bin/chromium")
+    return find_program("chromium")
 
 
 @pytest.fixture(scope="module")

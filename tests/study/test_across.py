@@ -233,6 +233,7 @@ def test_a_single_run_survives_broken_entries():
 
 
 @pytest.mark.full
+@pytest.mark.needs("pdflatex")
 def test_the_manuals_paper_compiles_with_pdflatex(monkeypatch):
     page = (Path(__file__).parents[2] / "docs/how-to/tables-and-figures.md").read_text()
     folder = Path.cwd()

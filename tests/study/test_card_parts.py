@@ -284,6 +284,7 @@ def test_server_rates_follow_the_added_methods_default(shipped, method, tune, ra
     assert {strategy.server_lr for strategy in strategies} == rates
 
 
+@pytest.mark.needs("pdflatex")
 def test_a_table_as_wide_as_the_benchmarks_fits_the_page_in_pdflatex(tmp_path):
     cells = {
         "": "FedAvg with 1/p (oracle)",

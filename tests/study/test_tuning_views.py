@@ -99,6 +99,7 @@ def test_page_has_the_picture_and_keeps_names_as_text(tuned):
     assert "& <b>" not in tuned[1]["comparison.html"]
 
 
+@pytest.mark.needs("pdflatex")
 def test_latex_tables_compile(tuned, tmp_path):
     tables = tuned[1]["table.tex"] + tuned[1]["latex"]
     page = rf"\documentclass{{article}}\usepackage{{booktabs}}\begin{{document}}{tables}\end{{document}}"
