@@ -45,6 +45,8 @@ DEPLOYMENT_FORMAT = VersionedFormat("deployment")
 SETTINGS_FILE, SCHEDULE_FILE, REPLAY_FILE = "deployment.json", "schedule.npz", "replay.yaml"
 INITIAL_MODEL_FILE = "initial.safetensors"
 KEPT = "#kept."
+CURRENT_INTEGERS = "#current_integers"
+"""Missing in a state of release 0.6, which may have kept the initial integers."""
 
 
 @dataclass(frozen=True)
@@ -142,6 +144,8 @@ class Deployment:
             # Release 0.5 saved every model in float32, and kept nothing beside the vector.
             state = replace(state, params=state.params.astype(self._model.dtype, copy=False))
             self._model.kept = {key.removeprefix(KEPT): arrays[key] for key in arrays if key.startswith(KEPT)}
+            if CURRENT_INTEGERS not in arrays:
+                self._model.recover_integers(state.params)
             roster.restore(json.loads(arrays["#roster"].tobytes()))
             self._cohorts = arrays["#cohorts"]
             self.last_seen = arrays["#last_seen"]
@@ -166,6 +170,7 @@ class Deployment:
             "#cohorts": cohorts,
             "#last_seen": self.last_seen,
             "#stored": np.array(sorted(stored), np.int64),
+            CURRENT_INTEGERS: np.array(True),
             **{KEPT + name: values for name, values in self._model.kept.items()},
         }
         write_npz_atomically(self._state_file, {**pack_state(state), **progress})

@@ -130,6 +130,14 @@ class FlatModel:
             mean = np.where(mean < 2**22, mean.astype(np.float32), mean).clip(0, 2.0**64 - 2048)
             self.kept[name] = (origin + np.rint(mean).astype(np.uint64)).astype(rows.dtype)
 
+    def recover_integers(self, params: Parameters) -> None:
+        """Replace the kept integers that differ from their mean in `params` by more than rounding."""
+        for name, kept in self.kept.items():
+            if self.dtypes[name].kind != "f":
+                mean = params[self._slices[name]]
+                is_stale = ~np.isclose(kept, mean, rtol=2**-22, atol=0.5)
+                kept[is_stale] = _cast(mean[is_stale], kept.dtype)
+
     def _zero_constants(self, name: str, values: Values) -> Values:
         sent = self.kept[name]
         is_constant = ~np.isfinite(sent)

@@ -82,6 +82,7 @@ class ServerAppStrategy(RuleStrategy):
         self._outcome: RoundResult | None = None
         self._send: Callable[[list[Message]], Iterable[Message]] | None = None
         self._timeout: float | None = None
+        self._ttl: float | None = None
         self._noise: NoiseWrapper | None = None
         self._has_trained = False
         self._told_unsampled: set[int] = set()
@@ -227,15 +228,14 @@ class ServerAppStrategy(RuleStrategy):
         """Build the messages of Flower's FedAvg with `arrays`, for the sampled clients that are connected."""
         if self._saving is not None and self._reporter is None:
             raise ScenarioError("out: only the strategy's own `start` saves the rounds; call it, or remove `out`")
-        if self.state is None or server_round == 1:
+        # An open folder saves the model that `start` has set up.
+        if self.state is None or (server_round == 1 and self._reporter is None):
             self._reset(arrays)
         else:
             self._check_last_round_was_aggregated()
             self.state = replace(self._state, params=self._model.adopt(arrays, self._state.params))
         callers = find_callers()
-        self._noise = callers.noise
-        if self._noise is not None:
-            self._noise.check_rule(self.rule, self._state.rule, self.population, server_round, self._has_buffers)
+        self._check_noise(callers.noise, server_round)
         nodes = self._wait_for_nodes(grid)
         self._roster.connect(nodes)
         if isinstance(grid, FlowerGridWithFixedNodes):
@@ -248,9 +248,14 @@ class ServerAppStrategy(RuleStrategy):
         config["server-round"] = server_round
         content = RecordDict({"arrays": arrays, "config": config})
         sampled = set(self._sample_clients(server_round).tolist())
-        ttl = compute_ttl(self._timeout or callers.timeout)
-        self._exchange = Exchange(server_round, grid, content, sampled, ttl, self._used_groups)
+        self._ttl = compute_ttl(self._timeout or callers.timeout)
+        self._exchange = Exchange(server_round, grid, content, sampled, self._ttl, self._used_groups)
         return self._ask_remaining_nodes()
+
+    def _check_noise(self, noise: NoiseWrapper | None, round: int) -> None:
+        self._noise = noise
+        if noise is not None:
+            noise.check_rule(self.rule, self._state.rule, self.population, round, self._has_buffers)
 
     @property
     def _has_buffers(self) -> bool:
@@ -316,6 +321,9 @@ class ServerAppStrategy(RuleStrategy):
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Run the rule on the valid replies, and return the new model and the mean of their metrics."""
         exchange = self._exchange
+        # Messages may be built lazily, after a wrapper has returned. It must wait for the model, though.
+        if self._noise is None:
+            self._check_noise(find_callers().noise, server_round)
         self._receive(replies)
         # The first identities show that the sampled clients are on other nodes than assumed. A strategy that wraps
         # this one must see every reply, so only our own `start` asks those nodes now.
@@ -414,8 +422,7 @@ class ServerAppStrategy(RuleStrategy):
         count = min(len(nodes), max(1, int(len(nodes) * fraction)))
         config["server-round"] = server_round
         content = RecordDict({"arrays": arrays, "config": config})
-        ttl = compute_ttl(self._timeout or find_callers().timeout)
-        return [Message(content, node, MessageType.EVALUATE, ttl=ttl) for node in random.sample(nodes, count)]
+        return [Message(content, node, MessageType.EVALUATE, ttl=self._ttl) for node in random.sample(nodes, count)]
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """Average the metrics of the valid replies."""

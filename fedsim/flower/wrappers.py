@@ -80,14 +80,14 @@ class Callers:
 
 
 def find_callers() -> Callers:
-    """Read the call stack of `configure_train`, because Flower tells a wrapped strategy nothing."""
+    """Read the call stack, because Flower tells a wrapped strategy nothing."""
     noise = None
     frame = inspect.currentframe()
     start = inspect.unwrap(Strategy.start).__code__  # `fedsim flower-app` wraps it.
     while frame is not None:
         if frame.f_code is start:
             return Callers(noise, frame.f_locals.get("timeout"))
-        caller = frame.f_locals.get("self") if frame.f_code.co_name == "configure_train" else None
+        caller = frame.f_locals.get("self") if frame.f_code.co_name in ("configure_train", "aggregate_train") else None
         is_wrapper = isinstance(caller, DifferentialPrivacyFixedClippingBase | DifferentialPrivacyAdaptiveBase)
         if caller is not None and is_wrapper and noise is None and caller.noise_multiplier > 0:
             noise = NoiseWrapper(type(caller).__name__, caller.num_sampled_clients)

@@ -102,9 +102,34 @@ def test_sampling_within_the_wrappers_bound_is_accepted(options, logged):
     assert not logged("dropped")
 
 
-def test_round_with_too_few_valid_updates_for_the_noise_is_dropped(logged):
+class Lazy(flower.FedAvg):
+    def __init__(self, inner):
+        super().__init__(fraction_evaluate=0.0)
+        self.inner = inner
+
+    def configure_train(self, *arguments):
+        yield from self.inner.configure_train(*arguments)
+
+    def aggregate_train(self, *arguments):
+        return self.inner.aggregate_train(*arguments)
+
+
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+def test_generator_does_not_hide_a_wrapper(wrapper):
+    grid = SuperLink(NODES, None, descend, list_mods(wrapper))
+    assert train(wrap(wrapper, Lazy(ours())), grid)[-1].any()
+    with pytest.raises(ScenarioError, match=f"^strategy: .*{wrapper}"):
+        train(Lazy(wrap(wrapper, Lazy(ours("fedstale")))), grid, 1)
+    in_own_loop = wrap(wrapper, Lazy(ours("fedstale")))
+    messages = in_own_loop.configure_train(1, build_record(x=np.zeros(3, "f")), ConfigRecord(), grid)
+    with pytest.raises(ScenarioError, match=f"^strategy: .*{wrapper}"):
+        in_own_loop.aggregate_train(1, grid.send_and_receive(messages, None))
+
+
+@pytest.mark.parametrize("between", [lambda inner: inner, Lazy])
+def test_round_with_too_few_valid_updates_for_the_noise_is_dropped(between, logged):
     grid = SuperLink(NODES, step=lambda x, client: x + (np.nan if client == 1 else 1))
-    assert not np.any(train(wrap("DifferentialPrivacyServerSideFixedClipping", ours()), grid, 2))
+    assert not np.any(train(wrap("DifferentialPrivacyServerSideFixedClipping", between(ours())), grid, 2))
     assert len(logged("round 2 is dropped")) == 1
 
 

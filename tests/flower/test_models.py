@@ -98,3 +98,30 @@ def test_buffers_are_found_by_the_end_of_their_name_and_are_part_of_a_saved_depl
 def test_unknown_buffer_is_rejected(buffers):
     with pytest.raises(ScenarioError, match=r"^buffers: "):
         train(None, build_record(x=np.zeros(1, "f")), buffers=buffers)
+
+
+def count_up(values, client):
+    if values.dtype == bool:
+        return ~values
+    return values + 5 if values.size == 1 else values
+
+
+@pytest.mark.parametrize("rule", ["fedavg", "fedvarp"])
+def test_folder_holds_the_returned_integers_and_a_restart_continues_from_them(rule, tmp_path):
+    arrays = build_record(x=np.zeros(1, "f"), count=np.array(0), step=np.array(2**40), flag=np.array([False]))
+    for rounds in (3, 4):
+        model, _ = train(count_up, arrays, rule, rounds, out=tmp_path / "run")
+        assert (model["count"], model["step"], model["flag"]) == (5 * rounds, 2**40 + 5 * rounds, rounds % 2)
+        with np.load(tmp_path / "run" / "params.npz") as saved:
+            np.testing.assert_equal(dict(saved), model)
+
+
+def test_initial_integers_in_a_state_of_release_0_6_are_recovered(tmp_path):
+    arrays = build_record(x=np.zeros(1, "f"), count=np.array(0), seeds=CONSTANTS["seeds"])
+    train(count_up, arrays, out=tmp_path / "run")
+    file = tmp_path / "run" / "checkpoints" / "state.npz"
+    with np.load(file) as saved:
+        state = {name: saved[name] for name in saved if name != "#current_integers"}
+    np.savez(file, **state | {"#kept.count": np.array([0])})
+    model, _ = train(count_up, arrays, rounds=4, out=tmp_path / "run")
+    assert (model["count"], model["seeds"].tolist()) == (20, CONSTANTS["seeds"].tolist())
