@@ -1,0 +1,32 @@
+"""The names that other frameworks use for fedsim's keys. They are too different for a spelling suggestion."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+
+_USUAL_NAMES = {
+    "learning_rate": ("lr", "server_lr"),
+    "step_size": ("lr", "server_lr"),
+    "eta": ("lr", "server_lr"),
+    "client_lr": ("lr",),
+    "local_lr": ("lr",),
+    "global_lr": ("server_lr",),
+    "server_learning_rate": ("server_lr",),
+    "mu": ("proximal_mu",),
+    "wd": ("weight_decay",),
+    "algorithm": ("strategy",),
+    "aggregator": ("strategy",),
+    "availability": ("participation", "process"),
+    "repeats": ("seeds",),
+}
+
+
+def suggest_synonym(name: str, known: Container[str], elsewhere: Mapping[str, str]) -> str:
+    """Return a hint at the key that `name` stands for: one of `known`, or else a dotted key from `elsewhere`.
+
+    >>> suggest_synonym("learning_rate", ["rounds"], {"lr": "client.lr"})
+    "; did you mean 'client.lr'?"
+    """
+    synonyms = _USUAL_NAMES.get(name.lower().replace("-", "_"), ())
+    keys = [key for key in synonyms if key in known] or [elsewhere[key] for key in synonyms if key in elsewhere]
+    return f"; did you mean {keys[0]!r}?" if keys else ""
