@@ -209,7 +209,7 @@ class Node:
         raise NotImplementedError(f"this node has no command {action!r}")
 
     def list_trainings_of_command(
-        self, action: str, values: Mapping[str, Any], arrays: Mapping[str, Any]
+        self, action: str, values: Mapping[str, Any], arrays: Mapping[str, Any], published: Mapping[int, Any]
     ) -> list[UpdateValidatingTrainer]:
         """Return the trainings that `run_command` will run, so that other hosts can take over their lanes."""
         return []

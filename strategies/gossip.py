@@ -16,15 +16,25 @@ An absent client neither trains nor merges. A client that receives no model keep
 edges leave a smaller graph, whose weights are recomputed. On undirected graphs, Metropolis-Hastings weights stay doubly
 stochastic.
 
+Two options for clients that come and go are not from Tian's paper. `topology: sampled` draws each round's graph among
+the present clients. With `rejoin: pull`, each model has an age t_i, at first 0, and a round is:
+
+    x_i, t_i = x_j, t_j if t_j > t_i     if i did not train in the last round; j is its oldest present neighbor
+    train, and t_i += 1
+    merge, and t_i = max_j t_j           over the merged models, including j = i
+
+The lowest ID wins a tie. A client that pulls resets its optimizer and keeps its private tensors. `preset: churn` is
+both options with the variance correction.
+
 With a codec Q (CHOCO-SGD, arXiv 1902.00340), each client has a public copy h_i, at first its initial model. For the
 trained model y_i:
 
     h_i += Q(y_i - h_i), then xbar = y_i + sum_j m_ij (h_j - h_i)
 
-`peers/mixing_matrix.py` defines m_ij, `peers/exchange.py` which messages arrive, and `peers/gradient_tracking.py` the
-option `tracking`.
+`peers/planning.py` has the order of a round, `peers/mixing_matrix.py` defines m_ij, `peers/exchange.py` which messages
+arrive, `peers/ages.py` t_i, and `peers/gradient_tracking.py` the option `tracking`.
 
-The driver keeps the messages in flight and the clients' clocks. The clients hold their models, their momentum
+The driver keeps the messages in flight, the ages and the clients' clocks. The clients hold their models, their momentum
 and the models that they have received.
 
 Departures from the paper: the mixing weights, the variance target and the corrected tensors are options.
@@ -45,8 +55,10 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.state_serialization import SAVED_AS
 from fedsim.graphs.graph import Graph
+from fedsim.graphs.sampled import Sampled
 from fedsim.graphs.topology import AnyTopology, EdgeList, OnePeerExponential, Ring
 from fedsim.strategies.peers import exchange, mixing_matrix
+from fedsim.strategies.peers.ages import ModelAges
 from fedsim.strategies.peers.asynchronous_gossip import AsynchronousGossip, ClientTrainingSchedule, PendingMessages
 from fedsim.strategies.peers.exchange import GossipExchangeResult
 from fedsim.strategies.peers.gradient_tracking import TrackGradients
@@ -64,6 +76,7 @@ PRESETS: Mapping[str, Mapping[str, Any]] = {
     "plain": {"correction": "none"},
     "corrected": {"correction": "variance"},
     "tian2024": {"correction": "variance", "self_weight": 0.5, "target": "neighbours"},
+    "churn": {"correction": "variance", "topology": Sampled(), "rejoin": "pull"},
 }
 
 
@@ -118,10 +131,19 @@ def _average(row: ModelAveragingInputs, xbar: Vector) -> None:
 
 @dataclass(frozen=True)
 class GossipState:
-    """The messages that wait to be merged, and when each client trains next."""
+    """What the driver keeps between rounds.
+
+    Attributes
+    ----------
+    pending, clocks : the messages that wait to be merged, and when each client trains next.
+    ages : the models' ages under `rejoin: pull`.
+    sampled_among : the clients on which the latest `sampled` graph was drawn, including those that then failed.
+    """
 
     pending: PendingMessages = field(metadata={SAVED_AS: "mail"})
     clocks: ClientTrainingSchedule
+    ages: ModelAges | None = None
+    sampled_among: Ids | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -144,8 +166,8 @@ class Gossip(TracksExplicitKeys, PeerRule):
     )
 
     name: Literal["gossip"] = "gossip"
-    preset: Literal["plain", "corrected", "tian2024"] | None = None
-    """A named combination of correction, self_weight and target. Options that you set explicitly override it."""
+    preset: Literal["plain", "corrected", "tian2024", "churn"] | None = None
+    """A named combination of options; `churn` suits clients that come and go. Explicit options override it."""
     topology: AnyTopology = field(default_factory=Ring)
     """The communication graph."""
     mixing: MixingMethod = "metropolis"
@@ -178,6 +200,8 @@ class Gossip(TracksExplicitKeys, PeerRule):
     """A factor for the neighbors' mixing weights. With a lossy codec it must be small, such as 0.2 for top-10 %."""
     tracking: bool = field(default=False, metadata=ADDED_LATER)
     """Whether clients correct their drift by gradient tracking (K-GT), which doubles the vectors in a message."""
+    rejoin: Literal["keep", "pull"] = field(default="keep", metadata=ADDED_LATER)
+    """Whether a returning client keeps its model, or first copies that of its most trained neighbor."""
 
     def __post_init__(self) -> None:
         for key, value in self.preset_values.items():
@@ -197,7 +221,13 @@ class Gossip(TracksExplicitKeys, PeerRule):
         return (TrackGradients(),) if self.tracking else ()
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject the options under which the corrections of `tracking` would not cancel."""
+        """Reject the options under which the corrections of `tracking` would not cancel, or a pull has no meaning."""
+        if self.rejoin == "pull" and self.tracking:
+            text = "`pull` does not keep the mean of all models, on which `tracking` relies"
+            yield "rejoin", f"{text}; set `rejoin: keep`, or turn tracking off"
+        if self.rejoin == "pull" and self.asynchronous is not None:
+            text = "`pull` needs a neighbor's model at once, which only synchronous rounds deliver"
+            yield "rejoin", f"{text}; set `rejoin: keep`, or remove `asynchronous`"
         conflicts = {
             "mixing": self.mixing != "metropolis",
             "self_weight": self.self_weight is not None,
@@ -229,12 +259,13 @@ class Gossip(TracksExplicitKeys, PeerRule):
 
     def start(self, world: EnvironmentInfo) -> GossipState:
         """Check the graph, and start with no message in flight."""
-        self.get_graph(world, 1)
+        find_graph(self, world, 1, present=np.zeros(0, np.int64))
         if self.asynchronous is None:
             clocks = ClientTrainingSchedule(np.zeros(0, np.int64), np.zeros(0, np.int64))
         else:
             clocks = self.asynchronous.create_training_schedule(world.seed, world.num_clients)
-        return GossipState(PendingMessages.empty(), clocks)
+        ages = ModelAges.create(world.num_clients) if self.rejoin == "pull" else None
+        return GossipState(PendingMessages.empty(), clocks, ages)
 
     def select_training_clients(
         self, state: GossipState, world: EnvironmentInfo, round: int, present: Ids
@@ -258,7 +289,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
 
         `client_weights` (N,) are proportional to a_i. By default they are equal.
         """
-        graph = self.get_graph(world, round)
+        graph = find_graph(self, world, round, present if state.sampled_among is None else state.sampled_among)
         sending = np.isin(graph.senders, trained)
         if self.asynchronous is None:
             sending &= np.isin(graph.receivers, trained)  # in synchronous rounds, only clients that trained merge
@@ -282,3 +313,10 @@ class Gossip(TracksExplicitKeys, PeerRule):
         )
         result = exchange.describe_exchange(rows, len(graph.senders), live, pending, rest, round)
         return replace(state, pending=rest), result
+
+
+def find_graph(rule: Gossip, world: EnvironmentInfo, round: int, present: Ids) -> Graph:
+    """Return a round's graph. Only `sampled` depends on who is present."""
+    if isinstance(rule.topology, Sampled):
+        return rule.topology.draw_among(world, round, present)
+    return rule.get_graph(world, round)

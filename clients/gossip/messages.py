@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cached_property
 
+import numpy as np
+
 from fedsim.core.contracts import Ids
 from fedsim.strategies.peers.model_averaging import Matrix, Models
 
@@ -37,6 +39,14 @@ class ModelsSentToNeighbors:
     def row_of(self) -> dict[int, int]:
         """The row of each client."""
         return {client: row for row, client in enumerate(self.clients.tolist())}
+
+    def select(self, clients: Ids) -> ModelsSentToNeighbors:
+        """Return what another node needs of the messages of these clients: with compression, only the copies."""
+        rows = np.isin(self.clients, clients)
+        gradients = None if self.gradients is None else self.gradients[rows]
+        return ModelsSentToNeighbors(
+            self.clients[rows], self.decoded[rows], self.means[rows], self.variances[rows], gradients=gradients
+        )
 
     def copy_message(self, client: int) -> ModelsSentToNeighbors:
         """Return one client's message. A view would keep all rows in memory."""

@@ -1,13 +1,13 @@
 """The client side of gossip: a node whose clients have their own models, publish them, and average them.
 
 Training is that of any `Node`. Optimizer state, such as momentum, stays with each client and is not averaged. All
-writes of a round, from training and from averaging, are one transaction of the client store.
+writes of a round, from pulling, training and averaging, are one transaction of the client store.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import fields, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +55,20 @@ OWN_MODELS: Parameters = np.zeros(0, np.float32)
 """Stands for the clients' own models where a node expects the server's model."""
 
 
+@dataclass(frozen=True)
+class _Pulled:
+    """The arrays of the clients that have pulled. The store returns them only in the next round."""
+
+    clients: Ids
+    arrays: Mapping[str, Rows]
+
+    def overwrite(self, name: str, clients: Ids, rows: Rows) -> Rows:
+        """Update the stored `rows` of `clients`, which include those that have pulled."""
+        if len(self.clients):
+            rows[clients.searchsorted(self.clients)] = self.arrays[name]
+        return rows
+
+
 class GossipNode(Node):
     """A node whose clients have their own models. The other arguments are those of `Node`."""
 
@@ -96,8 +110,12 @@ class GossipNode(Node):
     ) -> CommandResult:
         round = values["round"]
         match action:
+            case "offer":
+                self.store.begin_round(round)
+                clients = arrays["clients"]
+                return CommandResult({}, publication=self._describe(clients, self._read(MODEL, clients)))
             case "train":
-                return self.train_own_models(round, arrays["clients"])
+                return self.train_own_models(round, arrays["clients"], self._pull(round, arrays, published))
             case "merge":
                 rows = SparseMixingMatrix(**{field.name: arrays[field.name] for field in fields(SparseMixingMatrix)})
                 report = self.merge(round, rows, arrays["connected"], published)
@@ -108,21 +126,44 @@ class GossipNode(Node):
         return self.evaluate_models(round, arrays["clients"], published, returns_mean=values["mean"])
 
     def list_trainings_of_command(
-        self, action: str, values: Mapping[str, Any], arrays: Mapping[str, Any]
+        self, action: str, values: Mapping[str, Any], arrays: Mapping[str, Any], published: Mapping[int, Any]
     ) -> list[UpdateValidatingTrainer]:
-        return [self._prepare_own_models(values["round"], arrays["clients"]).delivery] if action == "train" else []
+        if action != "train":
+            return []
+        round = values["round"]
+        return [self._prepare_own_models(round, arrays["clients"], self._pull(round, arrays, published)).delivery]
 
-    def _prepare_own_models(self, round: int, clients: Ids) -> PreparedTrainingTask:
+    def _pull(self, round: int, arrays: Mapping[str, Any], published: PublishedByNode) -> _Pulled:
+        """Begin the round, and return the new arrays of the clients that copy a neighbor's model."""
         self.store.begin_round(round)
-        started = self.begin_task(Task(round, self.store.read(MODEL, clients)[1], clients, {}))
+        clients, layout = arrays["pulling"], self.trainer.layout
+        if not len(clients):
+            return _Pulled(clients, {})
+        models = self._read(MODEL, clients)
+        variances = np.empty((len(clients), len(self.tensors.names)))
+        shared = slice(layout.size if layout.buffers.local else None)
+        for row, sender in enumerate(arrays["reads"].tolist()):
+            offer = published[sender % self.settings.num_nodes]
+            models[row, shared] = offer.models[offer.row_of[sender], shared]
+            variances[row] = offer.variances[offer.row_of[sender]]
+        pulled: dict[str, Any] = {MODEL: models, VARIANCES: variances}
+        if OPTIMIZER in self.store:
+            pulled[OPTIMIZER] = np.zeros((len(clients), self.store.memories[OPTIMIZER].size), np.float32)
+        return _Pulled(clients, pulled)
+
+    def _prepare_own_models(self, round: int, clients: Ids, pulled: _Pulled) -> PreparedTrainingTask:
+        models = pulled.overwrite(MODEL, clients, self.store.read(MODEL, clients)[1])
+        started = self.begin_task(Task(round, models, clients, {}))
         if OPTIMIZER in self.store and self.store.memories[OPTIMIZER].num_clients:
-            started.delivery.optimizer_state = self._read(OPTIMIZER, clients)
+            started.delivery.optimizer_state = pulled.overwrite(OPTIMIZER, clients, self._read(OPTIMIZER, clients))
         return started
 
-    def train_own_models(self, round: int, clients: Ids) -> CommandResult:
+    def train_own_models(self, round: int, clients: Ids, pulled: _Pulled) -> CommandResult:
         """Train clients from their own models, and publish the messages of those that succeed."""
         store, size = self.store, self.trainer.layout.size
-        started = self._prepare_own_models(round, clients)
+        started = self._prepare_own_models(round, clients, pulled)
+        # A client that fails keeps what it has pulled.
+        store.write_arrays(pulled.clients, pulled.arrays)
         models = started.task.params
         gradients = np.zeros((len(clients), size if self.settings.tracks_gradients else 0), np.float32)
         succeeded = np.zeros(len(clients), bool)
@@ -146,7 +187,8 @@ class GossipNode(Node):
             "failures": [[f.client, f.kind, f.text] for f in outcome.failures],
         }
         if VARIANCES in store:
-            report["variance_before"] = self._read(VARIANCES, sent.clients).sum(axis=0).tolist()
+            before = pulled.overwrite(VARIANCES, clients, self._read(VARIANCES, clients))
+            report["variance_before"] = before[kept].sum(axis=0).tolist()
             report["variance_trained"] = sent.variances.sum(axis=0).tolist()
         return CommandResult(report, {"clients": sent.clients}, sent)
 

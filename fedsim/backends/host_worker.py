@@ -70,11 +70,13 @@ class Worker:
         node, request = call.read(self.reader)
         self.host.train_single_client(node, request, client)
 
-    def begin_requests(self, calls: Parcel) -> tuple[list[Offer], float]:
+    def begin_requests(self, calls: Parcel, *published: Any) -> tuple[list[Offer], float]:
         """Begin a shared round, and return the pieces of the nodes' training."""
         began, self._exchange = perf_counter(), None
         self._exchange = LaneExchange(
-            self.host, [(node, _decode(content)) for node, content in calls.read(self.reader)]
+            self.host,
+            [(node, _decode(content)) for node, content in calls.read(self.reader)],
+            [self._read_publications(location) for location in published],
         )
         return self._exchange.offers, perf_counter() - began
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from fedsim.backends.host import Host, HostAnswers
+from fedsim.backends.host import Host, HostAnswers, PublishedModels
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.lane_orders import LaneOrder, TrainedLanes, join_lane_results
 from fedsim.clients.memory import Memory
@@ -72,8 +72,9 @@ class _Lane:
 class LaneExchange:
     """The requests that a host has begun in one round, and the pieces of their training."""
 
-    def __init__(self, host: Host, calls: Sequence[tuple[int, Any]]) -> None:
+    def __init__(self, host: Host, calls: Sequence[tuple[int, Any]], published: Sequence[PublishedModels]) -> None:
         self._host = host
+        self._published = {node: publication for by_node in published for node, publication in by_node.items()}
         self._requests: dict[int, _Request] = {}
         self._pieces: dict[int, tuple[_Lane, slice]] = {}
         self._own_orders: dict[int, PieceOrder | None] = {}
@@ -90,7 +91,7 @@ class LaneExchange:
         else:
             from fedsim.backends.flower_records import decode_node_command
 
-            started, trainings = None, node.list_trainings_of_command(*decode_node_command(content))
+            started, trainings = None, node.list_trainings_of_command(*decode_node_command(content), self._published)
         request = self._requests[position] = _Request(node, content, started)
         lanes = [(training, clients) for training in trainings for clients in training.list_lanes()]
         for number, (training, clients) in enumerate(lanes):
@@ -163,7 +164,8 @@ class LaneExchange:
         try:
             if tasks := [request.started for request in requests if request.started is not None]:
                 return self._host.finish_tasks(tasks), {}
-            return self._host.run_commands([(request.node.index, request.content) for request in requests], ())
+            calls = [(request.node.index, request.content) for request in requests]
+            return self._host.run_commands(calls, [self._published])
         finally:
             for request in requests:
                 request.node.trained_lanes = None

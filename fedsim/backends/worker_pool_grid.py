@@ -189,9 +189,8 @@ class WorkerPoolGrid(NodeGrid):
 
     def send_job(self, job: WorkerRoundJob, parcel: Any) -> Any:
         """Send one host its packed requests, and return a reference to wait for."""
-        if self._shared_round is not None:
-            return self.hosts.call(job.host, "begin_requests", parcel)
-        return self.hosts.call(job.host, "handle_all", parcel, *self.published)
+        method = "handle_all" if self._shared_round is None else "begin_requests"
+        return self.hosts.call(job.host, method, parcel, *self.published)
 
     def _mark_crashing_clients(self, job: WorkerRoundJob) -> None:
         """Mark the clients that crashed their worker process in this round, so that the retry skips them."""

@@ -42,6 +42,10 @@ class Graph:
     receivers: Ids
     senders: Ids
 
+    @staticmethod
+    def empty(num_clients: int) -> Graph:
+        return Graph(num_clients, np.zeros(0, np.int64), np.zeros(0, np.int64))
+
     @property
     def in_degrees(self) -> Ids:
         """For each client, the number of neighbors from which it receives models in gossip training."""

@@ -17,6 +17,7 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.graphs.edge_list import read_edges
 from fedsim.graphs.graph import Graph, Problems, Topology, build_directed_graph, build_undirected_graph, from_networkx
+from fedsim.graphs.sampled import Sampled
 
 Count = Annotated[int, Ge(1)]
 Probability = Annotated[float, Ge(0), Le(1)]
@@ -335,7 +336,8 @@ AnyTopology = Annotated[
     | EdgeList
     | OnePeerExponential
     | RandomMatching
-    | TimeVaryingRegular,
+    | TimeVaryingRegular
+    | Sampled,
     TaggedConfigUnion("kind"),
 ]
 

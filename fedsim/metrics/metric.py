@@ -52,6 +52,7 @@ Fact = Literal[
     "backdoor",
     "robust",
     "sampling",
+    "isolation",
 ]
 Facts = tuple[Fact, ...]
 FACTS: Mapping[Fact, str] = {
@@ -72,6 +73,7 @@ FACTS: Mapping[Fact, str] = {
     "backdoor": "`attack.kind: backdoor`",
     "robust": "a robust rule",
     "sampling": "a global model, in a run that began with release 0.6 or later",
+    "isolation": "gossip, in a run that began with release 0.7 or later",
     "probe": "`probe`",
     "privacy": "`privacy.delta` or `strategy.dp_delta`",
     "checkpoints": "`checkpoint`",

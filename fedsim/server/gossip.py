@@ -3,6 +3,9 @@
 A round takes two messages per node: one to train and one to merge. Between them, the hosts publish the trained models
 to each other. The strategy learns only which clients finished, and sends only the mixing weights. An evaluation also
 takes two messages: the nodes first publish the sums of their models, then evaluate their clients' models.
+
+If clients pull, an earlier message asks their neighbors' nodes to publish those models. A command's array `reads` lists
+the clients whose published models it needs.
 """
 
 from __future__ import annotations
@@ -23,7 +26,9 @@ from fedsim.core import ClusterLostError, Cohort, EnvironmentInfo, Failure, Repl
 from fedsim.core.contracts import Ids, Vector
 from fedsim.strategies.gossip import Gossip, GossipState
 from fedsim.strategies.peers.exchange import GossipExchangeResult
+from fedsim.strategies.peers.planning import RoundPlan, plan_merge, plan_round
 
+OFFER_MESSAGE_TYPE = f"{MessageType.TRAIN}.offer"
 MERGE_MESSAGE_TYPE = f"{MessageType.TRAIN}.merge"
 EVALUATE_MESSAGE_TYPE = f"{MessageType.EVALUATE}.judge"
 
@@ -47,15 +52,16 @@ class GossipRoundResult:
     train_replies: tuple[GossipReply, ...]
     merge_replies: tuple[GossipReply, ...]
     failures: tuple[Failure, ...]
+    num_offers: int = 0
 
 
 @dataclass
 class _RoundInProgress:
     """The state of an unfinished gossip round, kept between its local training and its model averaging."""
 
-    present: Ids
-    invited: Cohort
+    plan: RoundPlan
     state: GossipState
+    num_offers: int
     trained: tuple[GossipReply, ...] = ()
     cohort: Cohort | None = None
     failures: tuple[Failure, ...] = ()
@@ -96,17 +102,32 @@ class GossipStrategy(Strategy):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Tell each node which of its clients train. The messages carry no model."""
+        """Have the pulled models published, and tell each node which of its clients pull and train."""
         state = self.state or self.initialize_state()
-        present = self.participation(server_round)
-        state, training = self.rule.select_training_clients(state, self.environment_info, server_round, present)
-        self._round = _RoundInProgress(present, Cohort(server_round, training), state)
-        node_of_client = training % self.num_nodes
-        contents = {
-            node: encode_node_command("train", {"round": server_round}, clients=training[node_of_client == node])
-            for node in np.unique(node_of_client)
-        }
+        plan = plan_round(self.rule, state, self.environment_info, server_round, self.participation(server_round))
+        self._round = _RoundInProgress(plan, state, self._request_offers(plan, grid))
+        contents = {}
+        for node, clients in self._group_by_node(plan.training).items():
+            pulls = plan.pulls.select_edges(plan.pulls.receivers % self.num_nodes == node)
+            contents[node] = encode_node_command(
+                "train", {"round": server_round}, clients=clients, pulling=pulls.receivers, reads=pulls.senders
+            )
         return self._build_node_messages(contents, MessageType.TRAIN, server_round, grid)
+
+    def _request_offers(self, plan: RoundPlan, grid: Grid) -> int:
+        """Wait until the nodes have published the models that are pulled. Return the number of these nodes."""
+        contents = {
+            node: encode_node_command("offer", {"round": plan.round}, clients=clients, reads=clients[:0])
+            for node, clients in self._group_by_node(np.unique(plan.pulls.senders)).items()
+        }
+        if not contents:
+            return 0
+        messages = self._build_node_messages(contents, OFFER_MESSAGE_TYPE, plan.round, grid)
+        return len(decode_replies(grid.send_and_receive(messages)))
+
+    def _group_by_node(self, clients: Ids) -> dict[int, Ids]:
+        nodes = clients % self.num_nodes
+        return {node: clients[nodes == node] for node in np.unique(nodes).tolist()}
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
@@ -131,11 +152,9 @@ class GossipStrategy(Strategy):
         """Build the messages that tell each client which neighbors' models to average, and with which weights."""
         current = self._get_round_in_progress(server_round)
         assert current.cohort is not None
-        failed = np.array([failure.client for failure in current.failures], np.int64)
-        present = np.setdiff1d(current.present, failed)
-        trained, earlier = current.cohort.clients, current.state.pending
-        current.state, exchange = self.rule.exchange_messages(
-            current.state, self.environment_info, server_round, present, trained, self.client_weights
+        trained, earlier = current.cohort.clients, current.plan.state.pending
+        current.state, exchange = plan_merge(
+            self.rule, current.plan, self.environment_info, trained, self.client_weights
         )
         current.exchange = exchange
         waiting = earlier.concatenate(exchange.delayed)
@@ -144,6 +163,7 @@ class GossipStrategy(Strategy):
         for node in np.unique(np.concatenate([trained, exchange.rows.clients, waiting.receivers]) % count).tolist():
             rows = exchange.rows.select_rows(exchange.rows.clients % count == node)
             is_mine = waiting.receivers % count == node
+            kept = waiting.senders[is_mine & (waiting.sent == server_round)]
             contents[node] = encode_node_command(
                 "merge",
                 {"round": server_round},
@@ -151,6 +171,7 @@ class GossipStrategy(Strategy):
                 connected=connected[connected % count == node],
                 waiting_rounds=waiting.sent[is_mine],
                 waiting_senders=waiting.senders[is_mine],
+                reads=np.union1d(rows.senders[rows.sent == server_round], kept),
             )
         return self._build_node_messages(contents, MERGE_MESSAGE_TYPE, server_round, grid)
 
@@ -161,12 +182,13 @@ class GossipStrategy(Strategy):
         assert current.exchange is not None, "`configure_neighbor_averaging` must be called first"
         self.state = current.state
         return GossipRoundResult(
-            invited=current.invited,
+            invited=Cohort(server_round, current.plan.training),
             cohort=current.cohort,
             exchange=current.exchange,
             train_replies=current.trained,
             merge_replies=decode_replies(replies),
             failures=current.failures,
+            num_offers=current.num_offers,
         )
 
     def configure_evaluate(
@@ -213,7 +235,7 @@ class GossipStrategy(Strategy):
 
     def _get_round_in_progress(self, round: int) -> _RoundInProgress:
         assert self._round is not None, "`configure_train` must be called first"
-        assert self._round.invited.round == round, "the call belongs to another round"
+        assert self._round.plan.round == round, "the call belongs to another round"
         return self._round
 
     def _build_node_messages(self, contents: Mapping[int, Any], kind: str, round: int, grid: Grid) -> list[Message]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -26,6 +26,7 @@ class GossipExchangeResult:
     live : the edges over which a message is sent, even if it is then lost.
     arrived : one edge for each message that arrives in this round.
     awaited : those of them that were also sent in this round.
+    pulls : the edges over which a model was copied before training. They count as attempted and delivered.
     """
 
     rows: SparseMixingMatrix
@@ -37,6 +38,11 @@ class GossipExchangeResult:
     live: Graph
     arrived: Graph
     awaited: Graph
+    pulls: Graph
+
+    def add_pulls(self, pulls: Graph) -> GossipExchangeResult:
+        count = len(pulls.senders)
+        return replace(self, pulls=pulls, attempted=self.attempted + count, delivered=self.delivered + count)
 
 
 def drop_edges(graph: Graph, fraction: float, seed: int, round: int) -> Graph:
@@ -94,4 +100,5 @@ def describe_exchange(
         live=live,
         arrived=edges.select_edges(arriving),
         awaited=edges.select_edges(arriving & (pending.sent == round)),
+        pulls=Graph.empty(live.num_clients),
     )

@@ -26,9 +26,12 @@ from fedsim.engine.gossip.traffic import MOMENT_BYTES, MessageCounts, MessageSiz
 from fedsim.engine.round.loop import CompletedRound, Evaluation, RoundLoop
 from fedsim.engine.round.plugin_metrics import PluginMetrics
 from fedsim.metrics.events import Notice
+from fedsim.metrics.measured.gossip import ISOLATED_FRACTION
+from fedsim.metrics.registry import is_built_in_metric
 from fedsim.participation.simulator import RoundAttendance
 from fedsim.server.gossip import GossipRoundResult, GossipStrategy, decode_replies
-from fedsim.strategies.gossip import GossipState
+from fedsim.strategies.gossip import GossipState, find_graph
+from fedsim.strategies.peers.isolation import compute_isolated_fraction
 from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix, compute_spectral_gap
 from fedsim.strategies.peers.model_averaging import ParameterTensorSlices
 
@@ -42,6 +45,7 @@ class GossipProgress:
     window : the mixing matrices of the latest rounds, from which the spectral gap metric is computed.
     messages : the counts of compressed messages, if their size depends on them.
     last_seen : (N,) the last round in which each client trained, if `evaluate.clients` is set.
+    isolated_sum, training_rounds : the sum of `isolated_fraction`, and the number of rounds that have one.
     """
 
     round: int
@@ -50,6 +54,8 @@ class GossipProgress:
     virtual_s: float = 0.0
     messages: MessageCounts | None = None
     last_seen: Ids | None = None
+    isolated_sum: float = 0.0
+    training_rounds: int = 0
 
 
 @dataclass(kw_only=True)
@@ -128,14 +134,26 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         before, outcome, attendance = self.progress, completed.outcome, completed.attendance
         exchange, trained = outcome.exchange, outcome.cohort.clients
         sent, received, messages = count_bytes(self._sizes, before.messages, exchange)
-        seconds = compute_round_seconds(self.environment, attendance, trained, exchange.awaited, sent, received)
+        seconds = compute_round_seconds(self.environment, attendance, trained, exchange, self._sizes, sent, received)
         last_seen = None
         if before.last_seen is not None:
             last_seen = before.last_seen.copy()
             last_seen[trained] = round
-        window = (*before.window[1:], exchange.rows)
-        progress = GossipProgress(round, self.strategy.state, window, before.virtual_s + seconds, messages, last_seen)
+        isolated = compute_isolated_fraction(exchange, trained) if len(trained) else 0.0
+        progress = GossipProgress(
+            round=round,
+            gossip=self.strategy.state,
+            window=(*before.window[1:], exchange.rows),
+            virtual_s=before.virtual_s + seconds,
+            messages=messages,
+            last_seen=last_seen,
+            isolated_sum=before.isolated_sum + isolated,
+            training_rounds=before.training_rounds + bool(len(trained)),
+        )
         values = compute_gossip_metrics(outcome, attendance, self._tensors, float(sent.sum()), float(received.sum()))
+        # A stored run keeps its columns, and a user's metric keeps its name.
+        if len(trained) and not self.experiment.began_before_format(6) and is_built_in_metric(ISOLATED_FRACTION):
+            values |= self._plugin_metrics.drop_replaced({ISOLATED_FRACTION: isolated})
         if attendance.arrivals is not None:
             values["virtual_s"] = progress.virtual_s
         if values.get("num_degenerate"):
@@ -157,7 +175,10 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         requests = strategy.configure_evaluate_models(round, self.grid, fetch_mean=needs_mean)
         replies = decode_replies(self._exchange_messages(requests))
         values = compute_evaluation_metrics(replies, count)
-        vectors = {**build_node_vectors(replies, strategy.rule.get_graph(strategy.environment_info, max(1, round)))}
+        present = self.progress.gossip.sampled_among
+        present = np.zeros(0, np.int64) if present is None else present
+        graph = find_graph(strategy.rule, strategy.environment_info, max(1, round), present)
+        vectors = {**build_node_vectors(replies, graph)}
         # In the first rounds, the window still starts with empty rows.
         window = self.progress.window[-round:] if round else ()
         if window:

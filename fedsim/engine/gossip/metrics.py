@@ -42,7 +42,7 @@ def compute_gossip_metrics(
     exchange = outcome.exchange
     values = {
         **compute_participation_metrics(outcome.cohort, outcome.failures, attendance),
-        "messages": float(2 * (len(outcome.train_replies) + len(outcome.merge_replies))),
+        "messages": float(2 * (outcome.num_offers + len(outcome.train_replies) + len(outcome.merge_replies))),
         "bytes_down": received,
         "bytes_up": sent,
         "messages_attempted": float(exchange.attempted),

@@ -6,6 +6,9 @@ sends U_i bytes and receives D_i:
     it has sent at   s_i = steps / steps_per_s + U_i / up
     it ends at       max(s_i, s_j of the neighbors that send to it) + D_i / down
 
+Pulled models are messages of the same size. They are exchanged first, by the same formulas without steps, and each
+client begins to train when it ends that exchange.
+
 With a codec, a receiver also needs the sender's messages that it missed. It gets those, or the public copy whole if
 that is smaller.
 """
@@ -79,6 +82,10 @@ class MessageSizes:
     fixed: int
 
     @property
+    def pulled(self) -> float:
+        return float(self.whole + self.fixed)
+
+    @property
     def depend_on_history(self) -> bool:
         """Whether missed messages make a message larger."""
         return 0 < self.compressed < self.whole
@@ -87,35 +94,42 @@ class MessageSizes:
 def count_bytes(
     sizes: MessageSizes, counts: MessageCounts | None, exchange: GossipExchangeResult
 ) -> tuple[Vector, Vector, MessageCounts | None]:
-    """Return U (N,), D (N,) and the next message counts."""
-    live = exchange.live
+    """Return U (N,), D (N,) and the next message counts. U and D include the pulled models."""
+    live, pulls = exchange.live, exchange.pulls
     if counts is None:
         size = np.float64(min(sizes.compressed, sizes.whole) + sizes.fixed)
-        return size * live.out_degrees, size * exchange.arrived.in_degrees, None
-    # A codec requires synchronous rounds, in which every message arrives at once.
+        sent = size * live.out_degrees + sizes.pulled * pulls.out_degrees
+        return sent, size * exchange.arrived.in_degrees + sizes.pulled * pulls.in_degrees, None
+    # A codec excludes pulls and requires synchronous rounds, in which every message arrives at once.
     by_edge = np.minimum((counts.count_missed(live) + 1) * sizes.compressed, sizes.whole) + sizes.fixed
-    sent, received = (np.bincount(ends, by_edge, live.num_clients) for ends in (live.senders, live.receivers))
-    return sent.astype(float), received.astype(float), counts.add_round(live, -(-sizes.whole // sizes.compressed))
+    up, down = (np.bincount(ends, by_edge, live.num_clients) for ends in (live.senders, live.receivers))
+    return up.astype(float), down.astype(float), counts.add_round(live, -(-sizes.whole // sizes.compressed))
 
 
 def compute_round_seconds(
     environment: ParticipationSimulator,
     attendance: RoundAttendance,
     trained: Ids,
-    awaited: Graph,
+    exchange: GossipExchangeResult,
+    sizes: MessageSizes,
     sent: Vector,
     received: Vector,
 ) -> float:
-    """Return the simulated duration of a round. `awaited` has the edges whose messages are sent and arrive in it."""
+    """Return the simulated duration of a round, given the bytes from `count_bytes`."""
     clock, arrivals = environment.clock, attendance.arrivals
     if clock is None or arrivals is None:
         return 0.0
-    round, everyone = attendance.round, np.arange(len(sent))
-    has_sent = np.zeros(len(sent))
-    has_sent[trained] = clock.compute_completion_seconds(
-        round, trained, environment.local_steps[trained], 0, sent[trained]
-    )
-    ready = has_sent.copy()
-    np.maximum.at(ready, awaited.receivers, has_sent[awaited.senders])
-    ends = ready + clock.compute_completion_seconds(round, everyone, 0, received, 0)
+    round, pulls = attendance.round, exchange.pulls
+    ends = np.zeros(len(sent))
+
+    def add_exchange(senders: Ids, steps: Ids | int, awaited: Graph, up: Vector, down: Vector) -> None:
+        ends[senders] += clock.compute_completion_seconds(round, senders, steps, 0, up[senders])
+        np.maximum.at(ends, awaited.receivers, ends[awaited.senders])
+        receivers = np.flatnonzero(down)
+        ends[receivers] += clock.compute_completion_seconds(round, receivers, 0, down[receivers], 0)
+
+    offered = np.float64(sizes.pulled) * pulls.out_degrees
+    pulled = np.float64(sizes.pulled) * pulls.in_degrees
+    add_exchange(np.unique(pulls.senders), 0, pulls, offered, pulled)
+    add_exchange(trained, environment.local_steps[trained], exchange.awaited, sent - offered, received - pulled)
     return max(float(ends.max()), (clock.deadline_s or 0.0) if len(arrivals.late) else 0.0)

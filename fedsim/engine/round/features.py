@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from fedsim.engine.gossip.loop import GossipLoop
+from fedsim.engine.gossip.mixing_warnings import MixingWarnings
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.clock_drift import ClockDrift
 from fedsim.engine.round.diagnostics import AuditMemory, CustomMetrics, Probe, RecordScalars, ReportStaleness
@@ -34,6 +36,8 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
             yield ReportStaleness(loop)
         if scenario.memory.audit is not None:
             yield AuditMemory(loop, scenario.memory.audit)
+    if isinstance(loop, GossipLoop):
+        yield MixingWarnings(loop)
     yield PersonalEvaluation(loop)
     yield PauseReporter(loop)
     yield ClockDrift.create(scenario)

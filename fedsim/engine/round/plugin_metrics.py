@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from fedsim.attacks.base import ReportAttack
 from fedsim.core import EvaluationHook, Examples, ServerContext
+from fedsim.metrics.measured.gossip import ISOLATED_FRACTION
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import METRICS, accept_metric_names, is_built_in_metric, is_custom_metric
 from fedsim.metrics.rounds_csv import RoundsCsvWriter
@@ -16,8 +17,8 @@ from fedsim.plugins.extension_point import PluginConfig
 T = TypeVar("T")
 
 RULE = "the strategy"
-REPLACEABLE = frozenset({SAMPLING_VARIANCE})
-"""The metrics that every run gained after users could return their own. A user's metric of that name wins."""
+REPLACEABLE = frozenset({SAMPLING_VARIANCE, ISOLATED_FRACTION})
+"""The metrics that runs gained after users could return their own. A user's metric of that name wins."""
 REPLACED = "replaced_metrics"
 """The key in a loop's latest results of those that the user's code has returned."""
 

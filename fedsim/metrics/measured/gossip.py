@@ -8,6 +8,7 @@ GRAPH_SENDERS, GRAPH_RECEIVERS = "graph_senders", "graph_receivers"
 """The vectors in which an evaluation records the edges of its round's graph."""
 MAX_DRAWN_CLIENTS = 200
 """The graph of a run with more clients is not recorded."""
+ISOLATED_FRACTION = "isolated_fraction"
 PEERS: Facts = ("peers",)
 NODES: Facts = ("peers", "labels")
 
@@ -60,6 +61,16 @@ METRICS = (
         "product of recent mixing matrices, per round",
         when=PEERS,
         signed=True,
+        shown_in=DETAIL,
+    ),
+    Metric(
+        ISOLATED_FRACTION,
+        "1",
+        "share of the round's training clients that received no model",
+        "lower",
+        ("isolation",),
+        most=1,
+        title="share of isolated clients",
         shown_in=DETAIL,
     ),
     _define_parameter_variance_metric("variance_before", "before training"),
