@@ -2,13 +2,13 @@
 
 A setting is scored by its mean over its seeds, on a validation split of the training data. A search repeats only its
 best settings, so one with more seeds ranks higher. A setting with an unfinished run ranks last. Ties go to the setting
-that was tried first.
+that was tried first. A race names its choice, which comes first even if another finalist scored slightly higher.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import isfinite
 from typing import TYPE_CHECKING, Any
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 TUNING_FILE = "tuning.csv"
 BRACKETED, BUDGET_SPENT, ALL_DIVERGED = "bracketed", "budget spent", "all diverged"
+NOT_LEARNED = "did not learn"
 
 
 def rank_scores(scores: Sequence[float]) -> tuple[int, float]:
@@ -78,6 +79,10 @@ class GridSearchResults:
     last, num_averaged : the requested and the actual number of final evaluations that a result averages.
     budget : the runs that each method could spend on a search. None for a fixed grid.
     open_keys : by method, the keys for which worse values were not tried on both sides of the best.
+    metrics : by method, the metric that scored it, if it does not report `metric`.
+    choices : by method, the values that a race chose.
+    verdicts : by method, a verdict that does not follow from `open_keys`.
+    caveats : sentences about the limits of this tuning, which every table repeats.
     """
 
     metric: str
@@ -90,6 +95,18 @@ class GridSearchResults:
     num_averaged: int = 1
     budget: int | None = None
     open_keys: Mapping[str, tuple[str, ...]] | None = None
+    metrics: Mapping[str, str] = field(default_factory=dict)
+    choices: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    verdicts: Mapping[str, str] = field(default_factory=dict)
+    caveats: tuple[str, ...] = ()
+
+    def of_method(self, label: str) -> GridSearchResults:
+        """Return the results of one method, under the metric that scored it."""
+        points = tuple(point for point in self.grid_points if point.label == label)
+        return replace(self, metric=self._get_metric(label), grid_points=points, metrics={})
+
+    def _get_metric(self, label: str) -> str:
+        return self.metrics.get(label, self.metric)
 
     @cached_property
     def best_settings_by_method(self) -> dict[str, TuningCandidateResult]:
@@ -99,9 +116,10 @@ class GridSearchResults:
 
     def rank_trials(self, label: str) -> list[TuningCandidateResult]:
         """Return the settings that a method tried, the best first."""
-        sign = 1 if higher_is_better(self.metric) else -1
+        sign = 1 if higher_is_better(self._get_metric(label)) else -1
         points = [point for point in self.grid_points if point.label == label]
-        return sorted(points, key=lambda point: rank_scores([sign * value for value in point.results]), reverse=True)
+        points.sort(key=lambda point: rank_scores([sign * value for value in point.results]), reverse=True)
+        return sorted(points, key=lambda point: point.values != self.choices.get(label))
 
     def find_open_keys(self, label: str) -> tuple[str, ...]:
         """Return the keys of a method for which a better value may lie beyond those tried."""
@@ -110,9 +128,11 @@ class GridSearchResults:
         return self.open_keys[label]
 
     def get_verdict(self, label: str) -> str:
-        """Return "bracketed", "budget spent" or "all diverged" for a tuned method."""
+        """Return "bracketed", "budget spent", "did not learn" or "all diverged" for a tuned method."""
         if not self.best_settings_by_method[label].has_score:
             return ALL_DIVERGED
+        if label in self.verdicts:
+            return self.verdicts[label]
         return BUDGET_SPENT if self.find_open_keys(label) else BRACKETED
 
     def find_hyperparameters_at_grid_edge(self, point: TuningCandidateResult) -> tuple[str, ...]:
@@ -137,6 +157,8 @@ class GridSearchResults:
             return ""
         if not point.has_score:
             return "picked, although every setting had an unfinished run"
+        if self.verdicts.get(point.label) == NOT_LEARNED:
+            return "picked, although it scores no better than the untrained model"
         edges = (
             self.find_hyperparameters_at_grid_edge(point) if self.budget is None else self.find_open_keys(point.label)
         )
@@ -172,7 +194,9 @@ class GridSearchResults:
             (
                 point.label,
                 *(format_hyperparameter_value(point.values[key]) if key in point.values else "" for key in keys),
-                format_mean_with_interval(compute_t_confidence_interval(list(point.results)), self.metric)
+                format_mean_with_interval(
+                    compute_t_confidence_interval(list(point.results)), self._get_metric(point.label)
+                )
                 if point.has_score
                 else "–",
                 self.describe_candidate_selection(point),
@@ -184,6 +208,7 @@ class GridSearchResults:
         end, seeds = build_final_values_caption(self.last, self.num_averaged), ", ".join(map(str, self.seeds))
         direction = describe_if_higher_or_lower_is_better(self.metric)
         title = f"tuning: {self.selection_metric_text} ({end}{direction}; seeds {seeds})"
+        title += "".join(f"; {label} by {get_display_name(metric)}" for label, metric in self.metrics.items())
         return TextTable(title, ("", *keys, MEAN_HEADING, ""), tuple(rows))
 
     @property
@@ -196,7 +221,7 @@ class GridSearchResults:
                 "strategy": point.label,
                 **{key: _to_dataframe_value(point.values.get(key)) for key in self.axes},
                 "seed": seed,
-                "metric": self.metric,
+                "metric": self._get_metric(point.label),
                 "value": value,
                 "picked": self.best_settings_by_method[point.label] is point,
                 "edge": self.best_settings_by_method[point.label] is point
@@ -227,6 +252,8 @@ class GridSearchResults:
             "verdicts": {label: self.get_verdict(label) for label in self.best_settings_by_method},
             "tried": cells,
             "kept": skipped,
+            **({"metrics": dict(self.metrics)} if self.metrics else {}),
+            **({"caveats": self.caveats} if self.caveats else {}),
         }
 
 
