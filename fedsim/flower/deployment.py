@@ -17,7 +17,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 from zipfile import BadZipFile
 
 import numpy as np
@@ -25,7 +25,7 @@ from safetensors.numpy import save as to_safetensors
 
 from fedsim.core import Population, ScenarioError
 from fedsim.core.config.input_files import iterate_input_files, resolve_path
-from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.contracts import Ids
 from fedsim.core.errors import NoCheckpointError
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.core.state_serialization import Arrays, pack_state, restore_state
@@ -55,6 +55,18 @@ class Saving:
 
     out: str | Path
     scenario: Scenario
+
+
+class ClientFiles(Protocol):
+    """What the server keeps for each client. It changes only in the rounds in which the client takes part."""
+
+    file_prefix: str
+
+    def __contains__(self, client: int) -> bool: ...
+
+    def export(self, client: int) -> Arrays: ...
+
+    def restore(self, client: int, arrays: Arrays) -> None: ...
 
 
 def lock_folder(out: str | Path) -> RunFolder:
@@ -132,11 +144,19 @@ class Deployment:
             advice = "holds a deployment with other settings or another model; restore them, or choose another folder"
             raise ScenarioError("\n".join([f"out: {self.path} {advice}", *lines]))
 
-    def load(self, initial: ServerState, roster: Roster, stored: dict[int, Parameters]) -> ServerState:
+    @property
+    def is_new(self) -> bool:
+        """Whether the folder has no finished round."""
+        return not self._state_file.exists() and not (self.path / SCHEDULE_FILE).exists()
+
+    def begin(self, initial: Arrays) -> None:
+        """Write the settings and the initial model."""
+        atomic_write(self.path / SETTINGS_FILE, json.dumps(self.settings, indent=1).encode())
+        atomic_write(self.path / INITIAL_MODEL_FILE, to_safetensors(initial))
+
+    def load(self, initial: ServerState, roster: Roster, stored: ClientFiles) -> ServerState:
         """Return the state after the last finished round, and fill `roster` and `stored`."""
-        if not self._state_file.exists() and not (self.path / SCHEDULE_FILE).exists():
-            atomic_write(self.path / SETTINGS_FILE, json.dumps(self.settings, indent=1).encode())
-            atomic_write(self.path / INITIAL_MODEL_FILE, to_safetensors(self._model.to_arrays(initial.params)))
+        if self.is_new:
             return initial
         with _reading(self._state_file):
             arrays = _read_arrays(self._state_file)
@@ -149,41 +169,42 @@ class Deployment:
             roster.restore(json.loads(arrays["#roster"].tobytes()))
             self._cohorts = arrays["#cohorts"]
             self.last_seen = arrays["#last_seen"]
-            files = {client: self._get_update_file(client) for client in arrays["#stored"].tolist()}
+            files = {client: self._get_client_file(stored, client) for client in arrays["#stored"].tolist()}
         for client, file in files.items():
             with _reading(file):
-                stored[client] = _read_arrays(file)["delta"].reshape(self._model.layout.size).astype(self._model.dtype)
+                stored.restore(client, _read_arrays(file))
         remove_temporary_files(self.path)
         remove_temporary_files(self._state_file.parent)
-        self._publish(state, roster)
+        self._publish(state, roster, stored)
         return state
 
-    def save(self, cohort: Ids, state: ServerState, roster: Roster, stored: Mapping[int, Parameters]) -> None:
+    def save(self, cohort: Ids, state: ServerState, roster: Roster, stored: ClientFiles) -> None:
         """Finish a round."""
         self._folder.check_lock_held()
         self.last_seen[cohort] = self.rounds + 1
         cohorts = np.vstack([self._cohorts, pack_cohort_bits(cohort, self.population.num_clients)])
-        for client in stored.keys() & set(cohort.tolist()):
-            write_npz_atomically(self._get_update_file(client), {"delta": stored[client]})
+        owners = [client for client in np.flatnonzero(self.last_seen).tolist() if client in stored]
+        for client in set(owners) & set(cohort.tolist()):
+            write_npz_atomically(self._get_client_file(stored, client), stored.export(client))
         progress = {
             "#roster": np.frombuffer(json.dumps(roster.to_json()).encode(), np.uint8),
             "#cohorts": cohorts,
             "#last_seen": self.last_seen,
-            "#stored": np.array(sorted(stored), np.int64),
+            "#stored": np.array(owners, np.int64),
             CURRENT_INTEGERS: np.array(True),
             **{KEPT + name: values for name, values in self._model.kept.items()},
         }
         write_npz_atomically(self._state_file, {**pack_state(state), **progress})
         self._cohorts = cohorts
-        self._publish(state, roster)
+        self._publish(state, roster, stored)
 
-    def _get_update_file(self, client: int) -> Path:
-        return self._state_file.with_name(f"update-{client}-{self.last_seen[client]}.npz")
+    def _get_client_file(self, stored: ClientFiles, client: int) -> Path:
+        return self._state_file.with_name(f"{stored.file_prefix}-{client}-{self.last_seen[client]}.npz")
 
-    def _publish(self, state: ServerState, roster: Roster) -> None:
+    def _publish(self, state: ServerState, roster: Roster, stored: ClientFiles) -> None:
         """Bring the other files in line with state.npz."""
-        current = set(map(self._get_update_file, np.flatnonzero(self.last_seen).tolist()))
-        for file in set(self._state_file.parent.glob("update-*.npz")) - current:
+        current = {self._get_client_file(stored, client) for client in np.flatnonzero(self.last_seen).tolist()}
+        for file in set(self._state_file.parent.glob(f"{stored.file_prefix}-*.npz")) - current:
             file.unlink()
         write_npz_atomically(self.path / PARAMS_FILE, self._model.to_arrays(state.params))
         sections = deepcopy(self.settings["scenario"])

@@ -34,11 +34,11 @@ class Exchange:
     updates: dict[int, ClientUpdate] = field(default_factory=dict)
     is_aggregated: bool = False
 
-    def ask(self, node: int, unsampled: Sequence[str]) -> Message:
+    def ask(self, node: int, content: RecordDict, unsampled: Sequence[str]) -> Message:
         """Return the message for a node, which need not train if its identity is in `unsampled`."""
         self.problems[node] = "did not answer"
         group = build_group_id(self.round, unsampled)
-        self.sent[node] = Message(self.content, node, MessageType.TRAIN, ttl=self.ttl, group_id=group)
+        self.sent[node] = Message(content, node, MessageType.TRAIN, ttl=self.ttl, group_id=group)
         return self.sent[node]
 
     def is_awaited(self, reply: Message) -> bool:

@@ -11,6 +11,7 @@ from fedsim.clients.kernels.native.library import find_library_problem, load_lib
 from fedsim.core import Layout, Reply, Task
 from fedsim.core.aggregation_requests import BUFFERS, DELTA, ClientBatchVectors, LinearSum, NodeRequest, SumScope
 from fedsim.core.contracts import Ids, Parameters, Vector
+from fedsim.core.state_serialization import Arrays
 from fedsim.flower.replies import ClientUpdate
 from fedsim.plugins.errors import PluginError
 
@@ -42,12 +43,23 @@ def _get_stale_weight(request: LinearSum, scope: SumScope, index: int) -> float:
 class StoredUpdates:
     """Each client's last update. It does for a deployment what a node does in a simulation."""
 
+    file_prefix = "update"
+
     def __init__(self, layout: Layout, dtype: npt.DTypeLike, *, measures_norms: bool) -> None:
         self.layout = layout
         self.dtype = dtype
         self.measures_norms = measures_norms
         self._unused: list[Parameters] = []
         self.rows: dict[int, Parameters] = {}
+
+    def __contains__(self, client: int) -> bool:
+        return client in self.rows
+
+    def export(self, client: int) -> Arrays:
+        return {"delta": self.rows[client]}
+
+    def restore(self, client: int, arrays: Arrays) -> None:
+        self.rows[client] = arrays["delta"].reshape(self.layout.size).astype(self.dtype)
 
     def allocate(self) -> Parameters:
         """Return room for a new update. Fresh pages would cost more than the arithmetic on them."""

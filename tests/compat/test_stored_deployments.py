@@ -14,7 +14,7 @@ from tests.flower.superlink import read_cohorts
 @pytest.mark.parametrize("rule", DEPLOYED)
 @pytest.mark.parametrize("release", sorted(path.name for path in RELEASES.iterdir() if path.name >= "0.5"))
 def test_a_stored_deployment_continues_to_the_result_of_its_release(release, rule, unpack, monkeypatch):
-    monkeypatch.setattr("fedsim.flower.server_app_strategy.CONNECTION_WAIT_S", 0.0)
+    monkeypatch.setattr("fedsim.flower.rounds.CONNECTION_WAIT_S", 0.0)
     project = unpack(release)
     folder, longer = project / "deployments" / rule, project / "longer-deployments" / rule
     assert fedsim.load("deployments/fedsim.db", runs=[rule])["round"].max() == ROUNDS

@@ -5,7 +5,7 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def _no_wait_for_more_nodes(monkeypatch):
-    monkeypatch.setattr("fedsim.flower.server_app_strategy.CONNECTION_WAIT_S", 0.0)
+    monkeypatch.setattr("fedsim.flower.rounds.CONNECTION_WAIT_S", 0.0)
 
 
 @pytest.fixture
