@@ -15,6 +15,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import LocalTrainingConfig, rng
+from fedsim.core.client_hooks import TrainingAdjustments
+from fedsim.core.group_lengths import count_planned_steps, split_by_length
 
 Integers = npt.NDArray[np.int64]
 
@@ -119,6 +121,15 @@ class Batches:
         )
         return Batches(self.positions[order], batch_sizes, self.round)
 
+    def stop_after(self, max_steps: Integers | None) -> Batches:
+        """Keep each client's first `max_steps` batches. None keeps all."""
+        if max_steps is None or (max_steps >= self.steps).all():
+            return self
+        steps = np.arange(np.minimum(max_steps, self.steps).max())
+        sizes = np.where(steps < max_steps[:, None], self.batch_sizes.sizes[:, steps], 0)
+        positions = self.positions[:, : len(steps), : sizes.max(initial=0)]
+        return Batches(np.ascontiguousarray(positions), BatchSizes.from_sizes(sizes), self.round)
+
 
 def count_processed_examples(work: LocalTrainingConfig, counts: Integers) -> Integers:
     """Return how many examples clients with `counts` examples process in a round, without drawing the batches."""
@@ -128,6 +139,22 @@ def count_processed_examples(work: LocalTrainingConfig, counts: Integers) -> Int
     return np.minimum(counts, work.examples_per_step) * work.local_steps
 
 
+def draw_lane_batches(
+    work: LocalTrainingConfig,
+    seed: int,
+    round: int,
+    clients: Integers,
+    counts: Integers,
+    adjustments: TrainingAdjustments,
+) -> Batches:
+    """Like `draw_batches`, with what the adjustments say about a lane's draws and steps."""
+    rounds = adjustments.get_rounds_for_rng_seed(round)
+    batches = draw_batches(
+        work, seed, rounds, clients, counts, adjustments.completed_rounds, adjustments.completed_steps
+    )
+    return batches.stop_after(adjustments.max_steps)
+
+
 def draw_batches(
     work: LocalTrainingConfig,
     seed: int,
@@ -135,6 +162,7 @@ def draw_batches(
     clients: Integers,
     counts: Integers,
     completed_rounds: Integers | None = None,
+    completed_steps: Integers | None = None,
 ) -> Batches:
     """Draw the mini-batches on which some clients train in one round.
 
@@ -157,13 +185,47 @@ def draw_batches(
     clients : the IDs of at least one client.
     counts : the number of examples of each of these clients.
     completed_rounds : the number of rounds in which each client has taken part, for `carry_batches`. None means 0.
+    completed_steps : each client's steps in these rounds, if it did not always take all.
     """
+    if not work.carry_batches:
+        completed_steps = None
+    elif completed_steps is None and completed_rounds is not None:
+        completed_steps = completed_rounds * count_planned_steps(work, counts, clients)
+    if work.group_lengths is None:
+        return _draw_batches(work, seed, round, clients, counts, completed_steps)
+    parts = []
+    for own, rows in split_by_length(work, clients):
+        rounds = round[rows] if isinstance(round, np.ndarray) else round
+        completed = None if completed_steps is None else completed_steps[rows]
+        parts.append((rows, _draw_batches(own, seed, rounds, clients[rows], counts[rows], completed)))
+    return parts[0][1] if len(parts) == 1 else _join_batches(parts, len(clients), _get_round_of_first_client(round))
+
+
+def _join_batches(parts: list[tuple[Integers, Batches]], count: int, round: int) -> Batches:
+    """Put the batches of each part into its rows, padded to the most steps and the largest batch."""
+    shape = np.max([part.positions.shape[1:] for _, part in parts], axis=0)
+    positions = np.zeros((count, *shape), np.int64)
+    sizes = np.zeros(positions.shape[:2], np.int64)
+    for rows, part in parts:
+        _, steps, width = part.positions.shape
+        sizes[rows, :steps] = part.batch_sizes.sizes
+        if width:
+            positions[rows, :steps] = part.positions[:, :, np.minimum(np.arange(shape[1]), width - 1)]
+    return Batches(positions, BatchSizes.from_sizes(sizes), round)
+
+
+def _draw_batches(
+    work: LocalTrainingConfig,
+    seed: int,
+    round: int | Integers,
+    clients: Integers,
+    counts: Integers,
+    completed_steps: Integers | None,
+) -> Batches:
     if not work.carry_batches and _have_equal_batches(work, counts):
         return _draw_equal_sized_batches(work, seed, round, clients, counts)
-    carried = np.zeros_like(counts) if completed_rounds is None else completed_rounds
-    starts, sizes, offsets, first = _cut_examples_into_batches(
-        work, counts, carried if work.carry_batches else np.zeros_like(counts)
-    )
+    carried = np.zeros_like(counts) if completed_steps is None else completed_steps
+    starts, sizes, offsets, first = _cut_examples_into_batches(work, counts, carried)
     fits_one_batch = counts <= work.examples_per_step
     if fits_one_batch.all():
         return Batches(offsets, BatchSizes.from_sizes(sizes), _get_round_of_first_client(round))
@@ -229,7 +291,7 @@ def _count_usable_examples(work: LocalTrainingConfig, counts: Integers) -> Integ
 
 
 def _cut_examples_into_batches(
-    work: LocalTrainingConfig, counts: Integers, completed_rounds: Integers
+    work: LocalTrainingConfig, counts: Integers, completed_steps: Integers
 ) -> tuple[Integers, Integers, Integers, Integers]:
     """Compute where each mini-batch lies in a client's sequence of training examples.
 
@@ -247,21 +309,20 @@ def _cut_examples_into_batches(
         full = np.minimum(counts, work.examples_per_step)[:, None]
         epoch_length = np.maximum(usable, 1)[:, None]
         # The examples processed before each step (C, K), as complete permutations and the offset in the next one.
-        passes, within = np.divmod(
-            full * (completed_rounds[:, None] * work.local_steps + np.arange(work.local_steps)), epoch_length
-        )
+        passes, within = np.divmod(full * (completed_steps[:, None] + np.arange(work.local_steps)), epoch_length)
         first = passes[:, 0]
         # Multiply by `counts`, because the sequence also contains the examples that `drop_last` skips.
         starts = (passes - first[:, None]) * counts[:, None] + within
         sizes = np.broadcast_to(full, starts.shape)
     else:
         assert work.epochs is not None
-        first = completed_rounds * work.epochs
         per_epoch = -(-usable // work.examples_per_step)
         steps = np.arange(int(per_epoch.max(initial=0)) * work.epochs)
-        epoch, batch = np.divmod(steps, np.maximum(per_epoch, 1)[:, None])
+        first, begun = np.divmod(completed_steps, np.maximum(per_epoch, 1))
+        epoch, batch = np.divmod(begun[:, None] + steps, np.maximum(per_epoch, 1)[:, None])
         epoch_offsets = batch * work.examples_per_step
-        sizes = np.where(epoch < work.epochs, np.clip(usable[:, None] - epoch_offsets, 0, work.examples_per_step), 0)
+        is_taken = steps < per_epoch[:, None] * work.epochs
+        sizes = np.where(is_taken, np.clip(usable[:, None] - epoch_offsets, 0, work.examples_per_step), 0)
         # Steps that a client does not take must not lengthen its sequence.
         starts = np.where(sizes > 0, epoch * counts[:, None] + epoch_offsets, 0)
     last = np.maximum(sizes - 1, 0)[:, :, None]

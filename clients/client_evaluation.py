@@ -262,7 +262,9 @@ def build_fine_tuning_config(work: LocalTrainingConfig, epochs: int, lr: float |
     """
     if lr is not None:
         work = replace(work, lr=lr, lr_decay=1.0, schedule=None)
-    return replace(work, local_steps=None, local_epochs=epochs, carry_batches=False, clip_update=None)
+    return replace(
+        work, local_steps=None, local_epochs=epochs, group_lengths=None, carry_batches=False, clip_update=None
+    )
 
 
 def summarize_per_client_metric(name: str, values: Vector, better: str | None) -> dict[str, float]:

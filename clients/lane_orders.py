@@ -18,7 +18,16 @@ from fedsim.core.contracts import Ids, Parameters
 TrainedLanes = dict[Hashable, LaneResult]
 """The results of lanes that have already trained, by `LaneOrder.key`."""
 
-_ROWS_OF_ADJUSTMENTS = ("shift", "start", "completed_rounds", "draw_rounds", "buffers", "mask")
+_ROWS_OF_ADJUSTMENTS = (
+    "shift",
+    "start",
+    "completed_rounds",
+    "draw_rounds",
+    "buffers",
+    "mask",
+    "max_steps",
+    "completed_steps",
+)
 _ROWS_OF_INPUTS = ("has_stored", "gradient", "clients", "mask", "initial_losses")
 
 

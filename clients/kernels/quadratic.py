@@ -28,6 +28,7 @@ from fedsim.clients.kernels.step_hooks.runner import LaneHooks, open_step_hooks
 from fedsim.core import LocalTrainingConfig, TargetSpec, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, LocalStep, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.group_lengths import count_planned_steps
 from fedsim.data import QuadraticData
 from fedsim.optimizers.adaptive_lr import AdaptiveLrScheduler
 from fedsim.task import Loss
@@ -93,9 +94,14 @@ class QuadraticKernel:
         losses = np.zeros(len(clients))
         shift = get_gradient_shift(adjustments, *local.shape)
         fixed = () if adjustments.mask is None else (torch.from_numpy(~np.asarray(adjustments.mask)),)
-        steps = work.local_steps or work.epochs or 1
+        steps = count_planned_steps(self._work, np.ones(len(clients), np.int64), clients)
+        if adjustments.max_steps is not None:
+            steps = np.minimum(steps, adjustments.max_steps)
         key = rng.derive_round_rng_keys(self._seed, "noise", adjustments.get_rounds_for_rng_seed(round))
-        for step in range(steps):
+        for step in range(steps.max(initial=0)):
+            active = np.flatnonzero(steps > step)
+            # All rows take the step, and those of clients that have finished are put back.
+            finished = [(array, array[steps <= step]) for array in (local, slots, losses) if len(active) < len(steps)]
             settings = update.for_local_step(step + 1)
             noise = (
                 self._data.noise * _draw_gaussian_gradient_noise(key, clients, step, centers.shape[1])
@@ -108,16 +114,16 @@ class QuadraticKernel:
                 losses += 0.5 * curvature[:, 0] * (offset * offset).sum(axis=1)
                 gradient = curvature * offset
             else:
-                hooked = _HookedStep(hooks, step + 1, settings.rate, local, noise)
+                hooked = _HookedStep(hooks, step + 1, settings.rate, local, noise, active)
                 gradient, noise = hooked.compute_gradient(local), None
                 losses += hooked.losses
                 compute_gradient = hooked.compute_gradient
             if adjustments.on_step is not None:
-                hook_gradient = adjustments.on_step(
-                    LocalStep(np.arange(len(clients)), local.copy(), settings.rate, compute_gradient)
-                )
+                of_active = partial(_compute_active_gradient, compute_gradient, local, active)
+                hook_gradient = adjustments.on_step(LocalStep(active, local[active], settings.rate, of_active))
                 if hook_gradient is not None:
-                    gradient, noise = np.array(hook_gradient, np.float64), None
+                    gradient[active] = hook_gradient
+                    noise = None
             if update.is_heavy_ball:
                 # For all other steps, `StackedClientParameters.apply_gradients` adds these terms.
                 gradient = gradient + work.weight_decay * local + work.proximal_mu * (local - start)
@@ -126,15 +132,16 @@ class QuadraticKernel:
             if shift is not None:
                 gradient += shift + adjustments.decay * local if adjustments.decay else shift
             _apply_optimizer_step(settings, local, start, slots, earlier_steps, gradient, pacing, fixed)
-        step_counts = np.full(len(clients), steps, np.int64)
+            for array, rows in finished:
+                array[steps <= step] = rows
         return LaneResult(
             clients=clients,
             deltas=(local - start).astype(np.float32),
             losses=losses / steps,
-            steps=step_counts,
-            examples=step_counts,
+            steps=steps,
+            examples=steps,
             optimizer_state=flatten_optimizer_state(
-                update.optimizer, slots.reshape(len(clients), -1).astype(np.float32), step_counts, optimizer_state
+                update.optimizer, slots.reshape(len(clients), -1).astype(np.float32), steps, optimizer_state
             ),
             reports=None if hooks is None else hooks.read_reports(),
         )
@@ -166,20 +173,22 @@ class QuadraticHookRunner(StepHookRunner):
 
 
 class _HookedStep:
-    """One local step of all clients of a lane, computed with autograd so that step hooks can change it."""
+    """One local step of the active clients of a lane, computed with autograd so that step hooks can change it."""
 
-    def __init__(self, hooks: LaneHooks, number: int, lr: float, local: Matrix, noise: Matrix | None) -> None:
+    def __init__(
+        self, hooks: LaneHooks, number: int, lr: float, local: Matrix, noise: Matrix | None, active: Ids
+    ) -> None:
         self._hooks, self._noise = hooks, noise
         self.losses = np.zeros(len(local))
         only = np.zeros(1, np.int64)
-        self._steps = []
-        for row, client in enumerate(hooks.clients.tolist()):
-            batch = hooks.runner.read_examples(client, only, 0, number)
-            self._steps.append(hooks.begin_step(row, number, lr, batch, only, partial(self._place_model, local, row)))
+        self._steps = {}
+        for row in active.tolist():
+            batch = hooks.runner.read_examples(int(hooks.clients[row]), only, 0, number)
+            self._steps[row] = hooks.begin_step(row, number, lr, batch, only, partial(self._place_model, local, row))
 
     def compute_gradient(self, points: Matrix) -> Matrix:
         gradients = np.zeros(points.shape)
-        for row, step in enumerate(self._steps):
+        for row, step in self._steps.items():
             moved = replace(step, get_model=partial(self._place_model, points, row))
             loss, gradient = self._hooks.compute_gradient(moved)
             self.losses[row], gradients[row] = loss.item(), gradient.numpy()
@@ -195,6 +204,12 @@ class _HookedStep:
 def _compute_gradient(centers: Matrix, curvature: Matrix, noise: Matrix | None, points: Matrix) -> Matrix:
     gradient = curvature * (points - centers)
     return gradient if noise is None else gradient + noise
+
+
+def _compute_active_gradient(compute: Callable[[Matrix], Matrix], local: Matrix, active: Ids, points: Matrix) -> Matrix:
+    everyone = local.copy()
+    everyone[active] = points
+    return compute(everyone)[active]
 
 
 def _apply_optimizer_step(

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.clients.augment import TrainingImageAugmenter
-from fedsim.clients.batches import Batches, draw_batches
+from fedsim.clients.batches import Batches, draw_lane_batches
 from fedsim.clients.device_arrays import view_tensor_as_array
 from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS, LaneResult
@@ -115,9 +115,8 @@ class SequentialKernel:
         adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
     ) -> LaneResult:
         """Train the clients one after the other for one round, and return their updates."""
-        rounds = adjustments.get_rounds_for_rng_seed(round)
-        batches = draw_batches(
-            self._work, self._seed, rounds, clients, self._source.example_counts[clients], adjustments.completed_rounds
+        batches = draw_lane_batches(
+            self._work, self._seed, round, clients, self._source.example_counts[clients], adjustments
         )
         steps, update, size = batches.steps, self._update.for_round(round, adjustments), self._layout.size
         deltas, slots = self._deltas.get_rows(len(clients)), self._slots.get_rows(len(clients))

@@ -43,6 +43,8 @@ OWN_MODEL_OFFSET = "own model ahead"
 
 It is part of the model's download and adds no traffic.
 """
+MAX_STEPS = "steps before the deadline"
+"""The reserved name, in `ClientInstructions.per_client`, of the local steps for which each client has time."""
 SENT_MODELS = "sent models"
 """The name of the `per_client` array that holds the `models` of `ClientInstructions`."""
 
@@ -365,6 +367,8 @@ class TrainingAdjustments:
     zeroed : (C, d) the parameters that start at 0, whichever start applies, and whose update is 0. With a mask, this
         takes them out of the forward pass.
     step_hooks : the hooks that act in every step, each with its inputs. fedsim sets it.
+    max_steps : (C,) the number of local steps after which each client stops. fedsim sets it for partial work.
+    completed_steps : (C,) the steps of all earlier rounds. With partial work, they replace `completed_rounds`.
     """
 
     shift: Rows | None = None
@@ -383,6 +387,8 @@ class TrainingAdjustments:
     mask: npt.NDArray[np.bool_] | None = None
     step_hooks: tuple[tuple[ClientHooks, ClientHookInputs], ...] = ()
     zeroed: npt.NDArray[np.bool_] | None = None
+    max_steps: npt.NDArray[np.int64] | None = field(default=None, kw_only=True)
+    completed_steps: npt.NDArray[np.int64] | None = field(default=None, kw_only=True)
 
     def merge(self, other: TrainingAdjustments) -> TrainingAdjustments:
         """Combine the adjustments of two hooks. Terms add, factors multiply, and frozen tensors accumulate.

@@ -35,6 +35,14 @@ TUNED_KERNELS = ("convolution", "tuned_sequential")
 """Faster training implementations for convolutional networks on a CPU. They round differently from `sequential`."""
 
 
+@dataclass(frozen=True, eq=False)
+class GroupLengths:
+    """The group (N,) of each client, and each group's local (epochs, steps). (None, None) keeps those of `client`."""
+
+    labels: Counts
+    lengths: tuple[tuple[int | None, int | None], ...]
+
+
 @dataclass(frozen=True, kw_only=True)
 class LocalTrainingConfig:
     """Local training: each client runs SGD or another optimizer on its own data, starting from the global model.
@@ -137,6 +145,8 @@ class LocalTrainingConfig:
     """The `feature_layer` of each hook that has one."""
     tolerates_nonfinite: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether NaN and infinity make no client fail, because the run reports epsilon and a failure would reveal data."""
+    group_lengths: GroupLengths | None = field(default=None, repr=False, metadata={"internal": True})
+    """What named groups put in place of `local_steps` and `local_epochs`. Read it with `fedsim.core.group_lengths`."""
     # These four keywords of release 0.4 only restrict `rules`.
     untuned_convolutions: bool = field(default=False, compare=False, repr=False, metadata={"internal": True})
     earlier_kernels: bool = field(default=False, repr=False, metadata={"internal": True})

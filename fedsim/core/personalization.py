@@ -233,7 +233,7 @@ def override_epochs_or_steps(work: LocalTrainingConfig, epochs: int | None, step
     """
     if epochs is None and steps is None:
         return work
-    return replace(work, local_epochs=epochs if steps is None else None, local_steps=steps)
+    return replace(work, local_epochs=epochs if steps is None else None, local_steps=steps, group_lengths=None)
 
 
 get_catalog = create_lazy_catalog("fedsim.personal", "method")

@@ -14,6 +14,7 @@ import numpy.typing as npt
 
 from fedsim.core import ClientData, LocalTrainingConfig, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
+from fedsim.core.group_lengths import count_planned_steps
 from fedsim.core.rng import Mask
 from fedsim.participation.clock import RoundArrivals, VirtualClock
 from fedsim.participation.message_account import MessageAccount
@@ -145,7 +146,7 @@ class ParticipationSimulator:
 
 def count_local_steps(work: LocalTrainingConfig, data: ClientData) -> Ids:
     """Return the number of local SGD steps that each client takes in a round."""
-    return work.count_steps(data.num_examples)
+    return count_planned_steps(work, data.num_examples)
 
 
 def pack_cohort_bits(cohort: Ids, num_clients: int) -> npt.NDArray[np.uint8]:

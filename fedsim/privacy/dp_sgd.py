@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
+from fedsim.core.group_lengths import count_planned_steps
 from fedsim.privacy.config import ClientSidePrivacy
 from fedsim.privacy.ledger import Mechanisms
 
@@ -51,4 +52,4 @@ class DpSgd(ClientSidePrivacy):
     def describe_training(self, num_examples: Ids, work: LocalTrainingConfig) -> tuple[Mechanisms, Ids]:
         """Return one mechanism for each local step."""
         rates = np.minimum(1.0, work.examples_per_step / np.maximum(num_examples, 1))
-        return Mechanisms(rates, np.ones(len(rates))).coarsen(), work.count_steps(num_examples)
+        return Mechanisms(rates, np.ones(len(rates))).coarsen(), count_planned_steps(work, num_examples)

@@ -21,6 +21,7 @@ from typing import Annotated, Any, TypeGuard, Union, get_args, get_origin, get_t
 from weakref import WeakKeyDictionary
 
 from fedsim.core.config.class_cache import cache_per_class
+from fedsim.core.config.serialization import NamedSections
 from fedsim.core.config.tagged_unions import OneOf, TaggedConfigUnion
 from fedsim.plugins.errors import InvalidPluginError
 from fedsim.plugins.extension_point import ExtensionPoint
@@ -44,7 +45,8 @@ class ValuesAllowedForKey:
     extension_point : describes the plugins that the key accepts, if any.
     name_expander : a function that expands a shorthand such as `fedavg` into `{name: fedavg}`.
     default_tag : the tag to assume if a section has none. It comes from the key's default value.
-    allows_config : whether the key accepts a section or a list of sections.
+    named_type : for sections under names that the user chooses, their type.
+    allows_config : whether the key accepts one section or several.
     """
 
     tag_key: str | None = None
@@ -56,10 +58,12 @@ class ValuesAllowedForKey:
     extension_point: ExtensionPoint | None = None
     name_expander: Callable[[str], Mapping[str, Any]] | None = None
     default_tag: str | None = None
+    named_type: Any = None
     allows_config: bool = field(init=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "allows_config", self.config_classes is not None or self.item_type is not None)
+        forms = self.config_classes, self.item_type, self.named_type
+        object.__setattr__(self, "allows_config", any(form is not None for form in forms))
 
     def choose_config_class(self, mapping: Mapping[str, Any], folder: str) -> type | None:
         """Return the config class that a scenario section selects by its `kind` or `name`, or None if there is none.
@@ -168,6 +172,8 @@ def get_values_allowed_by_annotation(annotation: Any) -> ValuesAllowedForKey:
     origin = get_origin(annotation)
     if origin is Annotated:
         inner, *marks = get_args(annotation)
+        if any(mark is NamedSections for mark in marks):
+            return ValuesAllowedForKey(named_type=get_args(inner)[1] | None)
         tagged = next((mark for mark in marks if isinstance(mark, TaggedConfigUnion)), None)
         default_tag = next((mark.tag for mark in marks if isinstance(mark, DefaultConfigClassMarker)), None)
         if tagged is not None:
@@ -216,14 +222,16 @@ def _merge_allowed_values(a: ValuesAllowedForKey, b: ValuesAllowedForKey) -> Val
         a.extension_point or b.extension_point,
         a.name_expander or b.name_expander,
         a.default_tag or b.default_tag,
+        a.named_type or b.named_type,
     )
 
 
 def get_option_type(annotation: Any, mapping: Mapping[str, Any], name: str, folder: str) -> Any:
     """Return the type annotation of one option in a scenario section, or None if the option is unknown."""
-    cls = get_values_allowed_by_annotation(annotation).choose_config_class(mapping, folder)
+    allowed = get_values_allowed_by_annotation(annotation)
+    cls = allowed.choose_config_class(mapping, folder)
     key = get_config_keys(cls).get(name) if cls is not None else None
-    return key.annotation if key else None
+    return key.annotation if key else allowed.named_type
 
 
 @lru_cache(maxsize=8)
@@ -274,6 +282,7 @@ def _list_allowed_config_classes(annotation: Any) -> list[type]:
     return [
         *(allowed.config_classes or {}).values(),
         *(_list_allowed_config_classes(allowed.item_type) if allowed.item_type is not None else []),
+        *(_list_allowed_config_classes(allowed.named_type) if allowed.named_type is not None else []),
     ]
 
 

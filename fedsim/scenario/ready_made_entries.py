@@ -38,7 +38,7 @@ def _pool_all_data(scenario: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _train_alone(scenario: Mapping[str, Any]) -> dict[str, Any]:
-    kept = _TRAINING_SECTIONS | {"participation", "devices", "faults"}
+    kept = _TRAINING_SECTIONS | {"participation", "groups", "devices", "faults"}
     overrides: dict[str, Any] = {key: REMOVED for key in scenario if key not in kept}
     if _get_section(scenario, "evaluate").get("clients") is None:
         count = _get_section(scenario, "data").get("clients")

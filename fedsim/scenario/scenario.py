@@ -12,7 +12,7 @@ from fedsim import data, models
 from fedsim.attacks import AnyAttack
 from fedsim.compression import AnyCodec
 from fedsim.core import ClientData, LocalTrainingConfig
-from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER, NamedSections
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.personalization import AnyPersonalMethod, PersonalMethod
 from fedsim.data import plugin as data_plugin
@@ -22,10 +22,11 @@ from fedsim.data.regrouping import pool_examples, share_test_set
 from fedsim.data.table import Table
 from fedsim.metrics import MetricsConfig
 from fedsim.models import plugin as model_plugin
-from fedsim.participation import AnyParticipation
+from fedsim.participation import AnyParticipation, Participation
 from fedsim.participation.buffered.config import AnyServer, BufferedServer, RoundServer
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
+from fedsim.participation.named_groups import NamedGroup, combine_devices, combine_participation
 from fedsim.participation.processes.full import Full
 from fedsim.privacy.central import CentralPrivacy
 from fedsim.privacy.config import AnyPrivacy, ClientSidePrivacy, Privacy
@@ -216,11 +217,30 @@ class Scenario:
     [the guide](how-to/differential-privacy.md).
     """
 
+    groups: Annotated[Mapping[str, NamedGroup], NamedSections] | None = field(
+        default=None, hash=False, metadata=ADDED_LATER
+    )
+    """Named groups of clients, each with its own results. A group may set its availability, speeds and local steps:
+    `{hospitals: {size: 5, participation: full}, phones: {client: {local_steps: 2}}}`. Their order counts.
+    """
+
     def __post_init__(self) -> None:
-        """Fix the rounds for which `privacy.noise: auto` plans, so that they are saved and hashed."""
+        """Fix the groups' order and the rounds for which `privacy.noise: auto` plans, so that they are hashed."""
+        if self.groups is not None:
+            object.__setattr__(self, "groups", NamedSections(self.groups) or None)
         privacy = self.privacy
         if isinstance(privacy, ClientSidePrivacy) and privacy.noise == "auto" and privacy.planned_rounds is None:
             object.__setattr__(self, "privacy", replace(privacy, planned_rounds=self.rounds))
+
+    @property
+    def effective_participation(self) -> Participation:
+        """`participation`, combined with what `groups` say about availability."""
+        return combine_participation(self.participation, self.groups)
+
+    @property
+    def effective_devices(self) -> Devices | None:
+        """`devices`, or their defaults if only `groups` have speeds."""
+        return combine_devices(self.devices, self.groups)
 
     @property
     def effective_privacy(self) -> Privacy | None:

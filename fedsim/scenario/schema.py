@@ -216,6 +216,10 @@ def _build_scenario_key_schema(
             )
         if allowed.default_tag is not None:
             choices.append(_build_schema_for_omitted_kind(allowed, definitions, plugin_classes))
+    if allowed.named_type is not None:
+        named = get_values_allowed_by_annotation(allowed.named_type)
+        section = _build_scenario_key_schema(named, definitions, plugin_classes)
+        choices.append({"type": "object", "additionalProperties": section})
     if allowed.item_type is not None:
         items: Schema = {
             "type": "array",

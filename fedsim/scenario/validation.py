@@ -18,6 +18,7 @@ from fedsim.core import Problem, ScenarioError, Strategy
 from fedsim.core.config.annotations import get_container_item_type, get_union_members
 from fedsim.core.config.key_aliases import resolve_field_name
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.core.config.serialization import NamedSections
 from fedsim.data.partitions.indices import Indices, find_indices
 from fedsim.plugins.errors import InvalidPluginError, PluginError, running_user_code
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig, is_yaml_serializable
@@ -128,6 +129,8 @@ def validate_yaml_node(
         return (
             INVALID if cls is None else validate_config(node, cls, path, key_location, report, allowed.config_classes)
         )
+    if isinstance(node, MappingNode) and allowed.named_type is not None:
+        return _validate_named_sections(node, allowed, path, report)
     if isinstance(node, ListNode) and allowed.item_type is not None:
         return _validate_list(node, allowed, path, report)
     if allowed.leaf_type is not None and not (allowed.allows_config and _is_yaml_mapping_required(node, allowed)):
@@ -388,6 +391,19 @@ def _resolve_plugin_config(
         return None
 
 
+def _validate_named_sections(
+    node: MappingNode, allowed: ValuesAllowedForKey, path: KeyPath, report: ValidationContext
+) -> Any:
+    """Return the sections, or None if there is none. A null removes a section, as it does at the top level."""
+    values = {
+        name: validate_yaml_node(entry.node, allowed.named_type, (*path, name), entry.key_location, report)
+        for name, entry in node.entries.items()
+    }
+    if any(value is INVALID for value in values.values()):
+        return INVALID
+    return NamedSections({name: value for name, value in values.items() if value is not None}) or None
+
+
 def _validate_list(node: ListNode, allowed: ValuesAllowedForKey, path: KeyPath, report: ValidationContext) -> Any:
     values = [
         validate_yaml_node(item, allowed.item_type, (*path, str(number)), item.location, report)
@@ -433,6 +449,8 @@ def _add_mapping_allowed_hint(message: str, allowed: ValuesAllowedForKey) -> str
 
 
 def _describe_expected_yaml_mapping(allowed: ValuesAllowedForKey, got: Any = None) -> str:
+    if allowed.named_type is not None:
+        return "a mapping from names to their settings"
     if allowed.config_classes is None:
         return "a list of mappings"
     if allowed.tag_key is None:

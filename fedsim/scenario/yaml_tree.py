@@ -200,6 +200,12 @@ def _expand_shorthands_recursively(node: Node, annotation: Any, folder: str) -> 
         return ListNode(
             tuple(_expand_shorthands_recursively(item, allowed.item_type, folder) for item in node.items), node.location
         )
+    if isinstance(node, MappingNode) and allowed.named_type is not None:
+        named = {
+            name: MappingEntry(e.key_location, _expand_shorthands_recursively(e.node, allowed.named_type, folder))
+            for name, e in node.entries.items()
+        }
+        return MappingNode(named, node.location)
     if isinstance(node, ScalarNode) and isinstance(node.value, str):
         node = expand_shorthand_to_mapping(node, allowed)
     if not isinstance(node, MappingNode) or allowed.config_classes is None:
@@ -210,7 +216,7 @@ def _expand_shorthands_recursively(node: Node, annotation: Any, folder: str) -> 
     for name, entry in node.entries.items():
         child_values = get_values_allowed_by_annotation(known[name].annotation) if name in known else None
         # Other keys hold leaves, which need no expansion.
-        if child_values is not None and (child_values.config_classes is not None or child_values.item_type is not None):
+        if child_values is not None and child_values.allows_config:
             entries[name] = MappingEntry(
                 entry.key_location, _expand_shorthands_recursively(entry.node, known[name].annotation, folder)
             )

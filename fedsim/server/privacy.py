@@ -99,7 +99,8 @@ def build_ledger(
     }
     common: dict[str, Any] = {"delta": privacy.delta, "probabilities": process.probabilities}
     if isinstance(privacy, ClientSidePrivacy):
-        mechanisms, uses = privacy.describe_noisy_training(population.num_examples, scenario.client)
+        work = population.local_training or scenario.client
+        mechanisms, uses = privacy.describe_noisy_training(population.num_examples, work)
         return Ledger(mechanisms=mechanisms, uses=uses, description=description, **common)
     assert isinstance(privacy, CentralPrivacy)
     coefficients = compute_coefficients(scenario.strategy.rule, population)

@@ -379,9 +379,9 @@ class BiasVarianceProbe:
         if arrivals is None:
             faults, probabilities = (
                 scenario.faults,
-                get_probabilities_if_clients_independent(scenario.participation, info),
+                get_probabilities_if_clients_independent(scenario.effective_participation, info),
             )
-            sample_cohort = make_cohort_sampler(scenario.participation, info, faults)
+            sample_cohort = make_cohort_sampler(scenario.effective_participation, info, faults)
             held_out = draw_held_out_clients(scenario.evaluate.held_out, info.num_clients, info.seed)
 
             def draw_cohorts(round: int) -> list[Cohort]:

@@ -17,7 +17,7 @@ from fedsim.scenario.error_messages import did_you_mean, format_value
 
 AXIS_SECTIONS = (
     "data", "model", "task", "client", "participation", "devices", "faults", "uplink", "memory", "on_client_error",
-    "rounds", "server", "personal",
+    "rounds", "server", "personal", "groups",
 )  # fmt: skip
 """The scenario sections that an axis may vary. They describe the setting in which strategies are compared."""
 MIN_RATIO_FOR_LOG_SCALE = 10

@@ -47,7 +47,7 @@ from fedsim.task.losses.cross_entropy import CrossEntropy
 MAX_PENDING_UPDATE_BYTES = 64 << 20
 """On a CPU, the maximum total size of the client updates that are computed before they are summed."""
 Integers = npt.NDArray[np.int64]
-_PER_CLIENT_ADJUSTMENTS = ("start", "completed_rounds", "draw_rounds", "adaptive_lr", "on_step", "mask")
+_PER_CLIENT_ADJUSTMENTS = ("start", "completed_rounds", "draw_rounds", "adaptive_lr", "on_step", "mask", "max_steps")
 
 
 @dataclass(frozen=True, eq=False)

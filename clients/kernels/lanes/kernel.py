@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.augment import TrainingImageAugmenter
-from fedsim.clients.batches import Batches, draw_batches
+from fedsim.clients.batches import Batches, draw_lane_batches
 from fedsim.clients.device_arrays import Array, view_array_as_tensor, view_tensor_as_array
 from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.base import LaneResult
@@ -91,9 +91,8 @@ class LaneKernel:
         adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
     ) -> LaneResult:
         """Train a group of clients together for one round, and return their updates."""
-        rounds = adjustments.get_rounds_for_rng_seed(round)
-        batches = draw_batches(
-            self.work, self.seed, rounds, clients, self.source.example_counts[clients], adjustments.completed_rounds
+        batches = draw_lane_batches(
+            self.work, self.seed, round, clients, self.source.example_counts[clients], adjustments
         )
         return self.train_on_batches(self.source, batches, params, clients, round, optimizer_state, adjustments)
 

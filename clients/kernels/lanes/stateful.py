@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import grad_and_value, vmap
 
-from fedsim.clients.batches import Batches, draw_batches
+from fedsim.clients.batches import Batches, draw_lane_batches
 from fedsim.clients.kernels.base import Kernel, LaneResult
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches, as_readonly_tensor, copy_to_tensor
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
@@ -144,8 +144,8 @@ class StatefulLaneKernel:
     ) -> LaneResult:
         """Train a group of clients for one round, and return their updates and buffers."""
         lanes, size = self.lanes, self.lanes.layout.size
-        rounds, counts = adjustments.get_rounds_for_rng_seed(round), lanes.source.example_counts[clients]
-        batches = draw_batches(lanes.work, lanes.seed, rounds, clients, counts, adjustments.completed_rounds)
+        counts = lanes.source.example_counts[clients]
+        batches = draw_lane_batches(lanes.work, lanes.seed, round, clients, counts, adjustments)
         has_hooks = adjustments.step_hooks or adjustments.on_step is not None
         if has_hooks or batches.steps.sum() < self.min_clients * batches.steps.max(initial=1):
             return self.sequential.train(params, clients, round, optimizer_state, adjustments)

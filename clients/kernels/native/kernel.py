@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.clients.batches import draw_batches
+from fedsim.clients.batches import draw_lane_batches
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.native.arrays import LINE, Floats, allocate, as_floats, round_up
 from fedsim.clients.kernels.native.client import Client, Lane, Workspace
@@ -46,9 +46,8 @@ class NativeKernel:
     ) -> LaneResult:
         runner, statistics = self._space.runner, self._space.plan.program.statistics
         size = runner.layout.size
-        rounds = adjustments.get_rounds_for_rng_seed(round)
         counts = runner.source.example_counts[clients]
-        batches = draw_batches(runner.work, runner.seed, rounds, clients, counts, adjustments.completed_rounds)
+        batches = draw_lane_batches(runner.work, runner.seed, round, clients, counts, adjustments)
         settings = self._space.settings.for_round(round, adjustments)
         if len(self._deltas) < len(clients):
             self._deltas = allocate(len(clients) * size).reshape(len(clients), size)

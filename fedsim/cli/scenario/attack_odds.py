@@ -19,7 +19,7 @@ def build_scenario_process(scenario: Scenario, world: EnvironmentInfo) -> Partic
     from fedsim.participation.attackers import add_attackers
     from fedsim.participation.devices import build_process_and_clock
 
-    process, _ = build_process_and_clock(scenario.participation, scenario.devices, world)
+    process, _ = build_process_and_clock(scenario.effective_participation, scenario.devices, world)
     attack = scenario.attack
     return process if attack is None else add_attackers(process, attack.choose_attackers(world.num_clients, world.seed))
 
@@ -53,7 +53,7 @@ def show_attack_odds(
         (observed,) = sample(range(world.seed, world.seed + 1))
         is_plain = scenario.devices is None or scenario.devices.invite == 1
         process = build_scenario_process(scenario, world)
-        exact = odds.compute_distribution(scenario.participation, process, attackers) if is_plain else None
+        exact = odds.compute_distribution(scenario.effective_participation, process, attackers) if is_plain else None
         seeds = range(world.seed, world.seed + odds.count_affordable_seeds(world.num_clients, active[-1]))
         numbers = odds.summarize_odds(events, observed, exact, sample(seeds))
     else:
@@ -64,7 +64,7 @@ def show_attack_odds(
     if robust is not None and robust.stores_updates:
         numbers["f_over_stored"] = robust.resolve_f(world.num_clients, numbers["attackers"])
     _print_odds(numbers, world.num_clients)
-    if (selector := get_adaptive_selector(scenario.participation)) is not None:
+    if (selector := get_adaptive_selector(scenario.effective_participation)) is not None:
         text = f"these are the odds among the available clients; the {selector.size:,} selected ones depend on training"
         create_console().print(text, markup=False)
     return {"attack": numbers}

@@ -90,7 +90,7 @@ def participation(
     numbers = schedule_statistics_to_dict(summary, labels, rates)
     if hasattr(process, "estimation_process") and summary.probabilities is not None:
         numbers["frequencies"] = summary.probabilities.tolist()
-    kind = _describe_participation_process(loaded.participation)
+    kind = _describe_participation_process(loaded.effective_participation)
     _print_participation_summary(
         numbers, summary, f"{loaded.name}: {kind}, {summary.num_clients:,} clients, {summary.rounds:,} rounds"
     )

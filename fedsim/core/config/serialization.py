@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import OrderedDict
 from collections.abc import Collection, Mapping
 from dataclasses import MISSING, Field, fields, is_dataclass
 from pathlib import Path
@@ -15,6 +16,13 @@ ADDED_LATER: Mapping[str, Any] = MappingProxyType({"later": True})
 At its default, such a key is left out of the scenario hash and of the folder names of a study. Stored runs therefore
 keep their identity. The default must give the behavior that the class had without the key.
 """
+
+
+class NamedSections(OrderedDict[str, Any]):
+    """Config objects under names that the user chooses. Their order counts.
+
+    A key of the type `Annotated[Mapping[str, Config], NamedSections]` is read as such.
+    """
 
 
 def serialize_config_value(value: Any, *, later: bool = True, preset: bool = True) -> Any:
@@ -32,6 +40,12 @@ def serialize_config_value(value: Any, *, later: bool = True, preset: bool = Tru
             name: serialize_config_value(inner, later=later, preset=preset)
             for name, inner in get_config_options(value, preset=preset).items()
             if later or not _is_added_option_at_default(fields_by_name[name], inner)
+        }
+    if isinstance(value, NamedSections) and not later:
+        # This form is hashed, with its keys sorted.
+        return {
+            name: {**serialize_config_value(inner, later=later, preset=preset), "position": position}
+            for position, (name, inner) in enumerate(value.items())
         }
     if isinstance(value, Mapping):
         return {key: serialize_config_value(inner, later=later, preset=preset) for key, inner in value.items()}
@@ -101,6 +115,8 @@ def matches_stored_config(value: Any, stored: Any, ignore: Collection[str] = ())
             for name, inner in values.items()
             if name not in ignore
         )
+    if isinstance(value, NamedSections) and list(value) != list(stored or ()):
+        return False
     if isinstance(value, Mapping):
         same_keys = isinstance(stored, Mapping) and stored.keys() == set(map(str, value))
         return same_keys and all(matches_stored_config(inner, stored[str(key)]) for key, inner in value.items())

@@ -48,6 +48,7 @@ from fedsim.participation.attackers import add_attackers
 from fedsim.participation.cohort_resampling import is_independent_bernoulli, make_cohort_sampler
 from fedsim.participation.devices import Devices, build_process_and_clock
 from fedsim.participation.held_out_clients import ProcessWithoutHeldOutClients, draw_held_out_clients
+from fedsim.participation.named_groups import apply_group_lengths, apply_group_speeds, find_members
 from fedsim.participation.simulator import count_local_steps
 from fedsim.scenario import Scenario, add_source_locations, hash_input_files
 from fedsim.scenario.checks.probe import explain_unsupported_probe
@@ -210,8 +211,11 @@ def _build_experiment_components(
         rules = scenario.client.rules & RULES_BY_FORMAT[first_format]
         scenario = replace(scenario, client=replace(scenario.client, rules=rules))
     server = scenario.buffered_server
-    devices = Devices() if scenario.devices is None and server is not None else scenario.devices
-    process, clock = build_process_and_clock(scenario.participation, devices, info)
+    devices = Devices() if scenario.effective_devices is None and server is not None else scenario.effective_devices
+    membership = find_members(scenario.groups, info) if scenario.groups else None
+    process, clock = build_process_and_clock(scenario.effective_participation, devices, info)
+    if scenario.groups and membership and clock:
+        clock = apply_group_speeds(clock, scenario.groups, membership)
     attackers = choose_attackers(scenario, data, info)
     process = add_attackers(process, attackers)
     strategy = scenario.strategy
@@ -232,12 +236,11 @@ def _build_experiment_components(
     if held_out is not None:
         process = ProcessWithoutHeldOutClients(process, held_out)
         weights = np.where(held_out, 0.0, weights / weights[~held_out].sum())
-    is_bernoulli = is_independent_bernoulli(scenario.participation) and not depends_on_speed
+    is_bernoulli = is_independent_bernoulli(scenario.effective_participation) and not depends_on_speed
+    work = apply_group_lengths(scenario.client, scenario.groups, membership)
     # A Flower app decides its own number of local steps.
-    steps = None if scenario.client.app is not None else count_local_steps(scenario.client, data)
-    population = Population(
-        data.num_examples, weights, probabilities, steps, scenario.seed, is_bernoulli, scenario.client
-    )
+    steps = None if scenario.client.app is not None else count_local_steps(work, data)
+    population = Population(data.num_examples, weights, probabilities, steps, scenario.seed, is_bernoulli, work)
     # In the checkpoints of an earlier release, the rule's state covers the held-out clients too.
     if not began_before_format(3):
         population = replace(population, held_out=held_out)
@@ -262,11 +265,19 @@ def _build_experiment_components(
                 "probe: cannot be used with `devices.deadline_s` or `invite`, because the participants then depend on "
                 "the clients' speeds; remove `probe` or these keys"
             )
-        make_cohort_sampler(scenario.participation, info, scenario.faults)
+        make_cohort_sampler(scenario.effective_participation, info, scenario.faults)
     if inputs and isinstance(strategy, Gossip):
         strategy.get_graph(info, 1)  # Read the graph's file now, while `build_experiment` checks for changes.
     experiment = Experiment(
-        scenario, data, process, population, clock, inputs, server_examples=server_examples, first_format=first_format
+        scenario,
+        data,
+        process,
+        population,
+        clock,
+        inputs,
+        server_examples=server_examples,
+        first_format=first_format,
+        membership=membership,
     )
     experiment = apply_budget(replace(experiment, began_before_release_0_6=began_before_format(5)))
     if scenario.stop is not None and scenario.stop.metric is not None:

@@ -54,6 +54,7 @@ from fedsim.core.client_hooks import STEP_METHODS, overrides
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.contracts import WEIGHT, Ids, Parameters, RuleState
 from fedsim.core.flower_project import read_flower_project
+from fedsim.core.group_lengths import count_by_group
 from fedsim.core.needs import collect_needs, has_server
 from fedsim.core.training_method import BuiltInTraining
 from fedsim.data import Partitioned, QuadraticData
@@ -73,7 +74,9 @@ from fedsim.participation.buffered.arrival_schedule import UpdateArrivalSchedule
 from fedsim.participation.buffered.simulator import AsyncParticipationSimulator
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.held_out_clients import ProcessWithoutHeldOutClients
+from fedsim.participation.membership import Membership
 from fedsim.participation.message_account import MessageAccount
+from fedsim.participation.named_groups import apply_group_lengths
 from fedsim.participation.selector import Selection, get_adaptive_selector
 from fedsim.participation.simulator import ParticipationSimulator, count_local_steps
 from fedsim.pipeline.hook_list import HookList
@@ -127,6 +130,7 @@ class Experiment:
     training_limits : the most jobs that a buffered server may give each client, if there is a limit.
     began_before_release_0_6 : whether this is a stored run from before `sampling_variance`, which keeps its columns.
     first_format : the format of the run folder in which a stored run began. None for a new run.
+    membership : who is in which of the scenario's `groups`, or None.
 
     Examples
     --------
@@ -148,6 +152,12 @@ class Experiment:
     training_limits: Ids | None = None
     began_before_release_0_6: bool = False
     first_format: int | None = None
+    membership: Membership | None = None
+
+    @property
+    def local_training(self) -> LocalTrainingConfig:
+        """The scenario's `client`, with the steps and epochs of its groups."""
+        return apply_group_lengths(self.scenario.client, self.scenario.groups, self.membership)
 
     def began_before_format(self, version: int) -> bool:
         """Return whether this is a stored run that began before this format of the run folder."""
@@ -254,6 +264,7 @@ class Experiment:
             "backdoor": scenario.attack is not None and "attack_success_rate" in scenario.attack.reported_metrics,
             "robust": isinstance(scenario.strategy.rule, RobustRule),
             "sampling": self.gossip_settings is None and not self.began_before_release_0_6,
+            "isolation": self.gossip_settings is not None and not self.began_before_format(6),
             "probe": scenario.probe is not None,
             "privacy": getattr(scenario.effective_privacy, "delta", None) is not None,
             "checkpoints": scenario.checkpoint is not None,
@@ -438,7 +449,7 @@ class Experiment:
         has_step_hooks = poisons or any(overrides(hook, *STEP_METHODS) for hook in list_client_hooks(self.scenario))
         privacy = self.scenario.effective_privacy
         has_epsilon = privacy is not None and privacy.delta is not None
-        work = replace(self.scenario.client, caches_features=not has_step_hooks, tolerates_nonfinite=has_epsilon)
+        work = replace(self.local_training, caches_features=not has_step_hooks, tolerates_nonfinite=has_epsilon)
         if self.device != "cpu":
             # The main process builds its trainer on the CPU, which must choose as the hosts do.
             refuse_if_required(work, f"it runs on a CPU, and engine.device is {self.device}")
@@ -502,7 +513,7 @@ class Experiment:
     @cached_property
     def availability(self) -> ParticipationProcess | None:
         """The clients among which `participation.select` chooses. None without it, or with a buffered server."""
-        config, population = self.scenario.participation, self.population
+        config, population = self.scenario.effective_participation, self.population
         if not isinstance(config.select, Selection) or self.scenario.buffered_server is not None:
             return None
         process = add_attackers(replace(config, select=None).process(self.environment_info), population.attackers)
@@ -537,18 +548,18 @@ class Experiment:
         return build_message_account(self.scenario, self.hook_list, self.aggregation_steps, self.clock)
 
     def _create_participation_simulator(self) -> ParticipationSimulator:
-        work, method = self.scenario.client, self.scenario.personal
+        work, method = self.local_training, self.scenario.personal
         steps = (
             count_local_steps(work, self.data)
             if method is None
-            else method.count_gradients(work, self.data.num_examples)
+            else count_by_group(method.count_gradients, work, self.data.num_examples)
         )
         if (factor := prod(hook.gradients_per_step for hook in self.client_hooks)) != 1:
             steps = factor * steps
         faults = self.scenario.faults
         silent = None if faults is None else partial(faults.find_lost_replies, self.scenario.seed)
         parts = self.process, self.clock, steps, self.message_account, silent
-        is_adaptive = get_adaptive_selector(self.scenario.participation) is not None
+        is_adaptive = get_adaptive_selector(self.scenario.effective_participation) is not None
         return ParticipationSimulator(*parts, availability=self.availability, is_adaptive=is_adaptive)
 
     @cached_property
@@ -583,7 +594,7 @@ class Experiment:
             return "a LoRA model is not linear in its factors; use `probe`"
         params, population, cohort = self.prepare_trial_round()
         rule = renumber_options(self.rule, population)
-        step = plan_estimate(rule, params, population, scenario.participation, cohort)
+        step = plan_estimate(rule, params, population, scenario.effective_participation, cohort)
         if isinstance(step, str) or not isinstance(scenario.effective_privacy, ClientSidePrivacy):
             return step
         return replace(step, assumption=f"{step.assumption}; the noise that clients add is part of their updates")

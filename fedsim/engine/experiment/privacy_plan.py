@@ -36,7 +36,7 @@ def apply_budget(experiment: Experiment) -> Experiment:
         return experiment
     sizes = experiment.population.num_examples
     if privacy.noise == "auto":
-        mechanisms, uses = privacy.describe_training(sizes, scenario.client)
+        mechanisms, uses = privacy.describe_training(sizes, experiment.local_training)
         # A client that the schedule leaves out can afford one training, in case the run is extended.
         planned = np.maximum(_count_trainings(experiment, privacy.planned_rounds or scenario.rounds), 1)
         mechanisms = _as_first_planned(privacy.apply_accountant(mechanisms), experiment)
@@ -50,7 +50,7 @@ def apply_budget(experiment: Experiment) -> Experiment:
         )
         experiment = replace(experiment, scenario=replace(scenario, privacy=privacy))
     assert privacy.budget is not None and privacy.delta is not None  # noqa: PT018
-    mechanisms, uses = privacy.describe_noisy_training(sizes, scenario.client)
+    mechanisms, uses = privacy.describe_noisy_training(sizes, experiment.local_training)
     planner = _as_first_planned(mechanisms, experiment)
     limits = planner.count_affordable(uses, privacy.budget, privacy.delta)
     if planner is not mechanisms:

@@ -33,7 +33,7 @@ class ClockDrift(RoundFeature):
     @classmethod
     def create(cls, scenario: Scenario) -> ClockDrift:
         """Watch a scenario's traces. A buffered server has one clock, which validation checks."""
-        if scenario.devices is None or scenario.buffered_server is not None:
+        if scenario.effective_devices is None or scenario.buffered_server is not None:
             return cls()
         return cls({".".join(path): round_s for path, round_s in list_trace_clocks(scenario)})
 

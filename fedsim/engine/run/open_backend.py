@@ -273,7 +273,7 @@ def wrap_in_multi_round_backend(experiment: Experiment, strategy: ServerStrategy
 
     scenario = experiment.scenario
     is_sequential = (
-        scenario.participation.has_one_client_per_round
+        scenario.effective_participation.has_one_client_per_round
         and not experiment.has_client_state
         and not experiment.rule_needs_model
         and scenario.attack is None

@@ -20,6 +20,9 @@ from fedsim.core.config.input_files import iterate_input_files
 from fedsim.data.client_naming import predict_client_names
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
+from fedsim.participation.membership import GroupMembers
+from fedsim.participation.named_groups import NamedGroups, combine_devices, combine_participation
+from fedsim.participation.processes.groups import Groups
 from fedsim.scenario.checks.needs import check_needs, walk_configs
 from fedsim.scenario.checks.privacy_validity import check_epsilon_is_valid
 from fedsim.scenario.checks.strategy.clustered_strategies import check_per_cluster_aggregation_rules
@@ -40,6 +43,23 @@ def check_sections_are_compatible(sections: Mapping[str, Any]) -> ProblemIterato
 
     Every applicable check runs, except those that need a section that is itself invalid.
     """
+    groups, top = sections.get("groups"), sections.get("participation")
+    if not groups or top is None:
+        yield from _check_sections(sections)
+        return
+    if any(isinstance(part, Groups) for section in (top, groups) for _, part in walk_configs(section, ())):
+        yield ("groups",), "cannot be combined with participation of `kind: groups`; move those groups here"
+        return
+    # The checks see the availability and the devices that the run will have.
+    combined = combine_participation(top, groups)
+    sections = {**sections, "participation": combined}
+    if "devices" in sections:
+        sections["devices"] = combine_devices(sections["devices"], groups)
+    for path, message in _check_sections(sections):
+        yield combined.locate(path) if isinstance(combined, NamedGroups) else path, message
+
+
+def _check_sections(sections: Mapping[str, Any]) -> ProblemIterator:
     data = sections.get("data")
     if data is not None and (data.num_clients or 0) > MAX_CLIENTS:
         yield ("data", "clients"), f"must be at most {MAX_CLIENTS:,}, got {data.num_clients:,}"
@@ -106,7 +126,7 @@ def run_section_validation_method(
 def list_client_files(sections: Iterable[Any], folder: str) -> list[Path]:
     """Return the files of these sections that refer to clients."""
     configs = (config for section in sections for _, config in walk_configs(section, ()))
-    reading = (config for config in configs if hasattr(config, "client_ids"))
+    reading = (config for config in configs if hasattr(config, "client_ids") and not isinstance(config, GroupMembers))
     return [file.path for config in reading for file in iterate_input_files(config, folder)]
 
 
@@ -118,6 +138,9 @@ def predict_environment(
     if count is None:
         return None
     names = predict_client_names(data, count)
+    configs = (config for section in sections for _, config in walk_configs(section, ()))
+    if names is None and any(isinstance(config, GroupMembers) and config.clients for config in configs):
+        return None
     files = list_client_files(sections, folder) if names is None else []
     # A missing file can be reported without the names.
     if files and all(file.exists() for file in files):

@@ -8,18 +8,21 @@ from dataclasses import fields
 from typing import Any
 
 from fedsim.attacks import Attack
+from fedsim.core.personalization import override_epochs_or_steps
 from fedsim.data.partitions.label_noise import LabelNoise
 from fedsim.data.partitions.label_swap import LabelSwap
 from fedsim.models.lora.config import TwoLevelRanks
 from fedsim.optimizers.schedules.step import Step
 from fedsim.optimizers.server.amplify import Amplify
+from fedsim.participation.devices import Devices
 from fedsim.participation.distributions import TwoLevelProbabilities
 from fedsim.participation.held_out_clients import draw_held_out_clients
+from fedsim.participation.membership import GroupMembers, compute_boundaries
 from fedsim.participation.modulations.staircase import Staircase
-from fedsim.participation.processes.groups import ClientGroup, Groups
+from fedsim.participation.processes.groups import Groups
 from fedsim.participation.speeds import TwoSpeeds
 from fedsim.scenario.checks.features import Key
-from fedsim.scenario.checks.needs import walk_configs
+from fedsim.scenario.checks.needs import walk_availability, walk_configs
 from fedsim.scenario.checks.robustness import list_row_counts
 from fedsim.scenario.checks.triggers import ProblemIterator
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario
@@ -45,17 +48,40 @@ def find_late_rounds(scenario: Scenario) -> ProblemIterator:
     for path, config in walk_scenario(scenario):
         unit, last = "round", scenario.rounds
         if isinstance(config, Step) and config.by == "step":
-            unit, last = "local step", scenario.client.local_steps or config.every + 1
+            unit, last = "local step", count_most_steps(scenario) or config.every + 1
         for key, first in _list_first_rounds(config).items():
             if first > last:
                 yield (*path, key), f"is never reached: it needs {first:,} {unit}s, but there are {last:,}"
+
+
+def count_most_steps(scenario: Scenario) -> int | None:
+    """Return the most local steps that a client takes, or None if that depends on its examples."""
+    lengths = [group.length for group in (scenario.groups or {}).values()] or [(None, None)]
+    steps = [override_epochs_or_steps(scenario.client, *length).local_steps or 0 for length in lengths]
+    return max(steps) if all(steps) else None
+
+
+def find_replaced_by_groups(scenario: Scenario) -> ProblemIterator:
+    """Yield (key path, warning) for each top-level setting that every group replaces."""
+    groups, text = list((scenario.groups or {}).values()), "has no effect, because every group has its own"
+    if not groups:
+        return
+    if scenario.participation.kind != "full" and all(group.participation for group in groups):
+        yield ("participation", "kind"), f"{text}; to sample among all groups, use `participation.select`"
+    for key in ("local_steps", "local_epochs"):
+        is_set = getattr(scenario.client, key) not in (None, scenario.client.work.default_steps)
+        if is_set and all(any(group.length) for group in groups):
+            yield ("client", key), text
+    for key in groups[0].speeds if scenario.devices else ():
+        if getattr(scenario.devices, key) != getattr(Devices, key) and all(key in group.speeds for group in groups):
+            yield ("devices", key), text
 
 
 def _list_first_rounds(config: object) -> dict[str, int]:
     match config:
         case Attack(rounds=(first, _)):
             return {"rounds": first}
-        case ClientGroup():
+        case GroupMembers():
             return {"joins_at": config.joins_at, "leaves_at": config.leaves_at or 1}
         case Step():
             return {"every": config.every + 1}
@@ -76,7 +102,7 @@ def _list_first_rounds(config: object) -> dict[str, int]:
 
 def list_trace_clocks(scenario: Scenario) -> Iterator[tuple[Key, float]]:
     """Yield the key and the value of each trace's `round_s`, also inside a combination of processes."""
-    for path, config in walk_configs(scenario.participation, ("participation",)):
+    for path, config in walk_availability(scenario):
         if isinstance(round_s := getattr(config, "round_s", None), int | float):
             yield (*path, "round_s"), round_s
 
@@ -109,6 +135,9 @@ def find_rounds_at_zero_rate(scenario: Scenario) -> ProblemIterator:
 def find_empty_shares(scenario: Scenario, num_clients: int) -> ProblemIterator:
     """Yield (key path, warning) for each share that selects no client that trains. A share of 0 is intended."""
     sizes: dict[Key, int] = {(): num_clients}
+    if scenario.groups:
+        ends = compute_boundaries(list(scenario.groups.values()), num_clients)
+        sizes |= {("groups", name): ends[k + 1] - ends[k] for k, name in enumerate(scenario.groups)}
     for path, config in walk_scenario(scenario):
         size = next(sizes[path[:end]] for end in range(len(path), -1, -1) if path[:end] in sizes)
         if isinstance(config, Groups):
@@ -123,7 +152,7 @@ def find_empty_shares(scenario: Scenario, num_clients: int) -> ProblemIterator:
         elif isinstance(config, RobustRule) and config.needs_f and isinstance(config.f, float) and config.f:
             attack = scenario.attack
             added = 0 if attack is None else len(attack.choose_attackers(size, scenario.seed).always_present)
-            rows = list_row_counts(config, scenario.participation, scenario.server, size, added)
+            rows = list_row_counts(config, scenario.effective_participation, scenario.server, size, added)
             if rows and not config.resolve_f(rows[0]):
                 yield (
                     (*path, "f"),

@@ -7,6 +7,7 @@ from dataclasses import dataclass, is_dataclass
 from typing import Any
 
 from fedsim.core import Rule
+from fedsim.core.config.serialization import NamedSections
 from fedsim.core.needs import NEEDS, collect_lacks, collect_needs
 from fedsim.scenario.checks.features import FEATURES, STRATEGY_KEYS, Key
 from fedsim.scenario.checks.triggers import ProblemIterator
@@ -96,11 +97,20 @@ def _list_components(sections: Mapping[str, Any]) -> Iterator[_Party]:
                 yield _Party(name, path if tag is None else (*path, tag), needs, lacks, keys, is_strategy)
 
 
+def walk_availability(scenario: Any) -> Iterator[tuple[Key, Any]]:
+    """Yield each config that may say when clients are available, with its key."""
+    for section in ("participation", "groups"):
+        yield from walk_configs(getattr(scenario, section), (section,))
+
+
 def walk_configs(config: Any, path: Key) -> Iterator[tuple[Key, Any]]:
     """Yield a config and all configs inside it, each with its key."""
     if isinstance(config, tuple) and config and is_dataclass(config[0]):
         for number, item in enumerate(config):
             yield from walk_configs(item, (*path, str(number)))
+    elif isinstance(config, NamedSections):
+        for name, item in config.items():
+            yield from walk_configs(item, (*path, name))
     elif is_dataclass(config) and not isinstance(config, type):
         yield path, config
         # A rule may bring a correction that is not one of its options.

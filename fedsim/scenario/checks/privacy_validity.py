@@ -16,7 +16,7 @@ from fedsim.plugins.hook_collection import collect_hooks
 from fedsim.privacy.config import Privacy
 from fedsim.privacy.pld import explain_missing_library
 from fedsim.scenario.checks.features import Key
-from fedsim.scenario.checks.needs import TAGS, walk_configs
+from fedsim.scenario.checks.needs import TAGS, walk_availability, walk_configs
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.gossip import Gossip
@@ -30,7 +30,7 @@ UNRELATED_SECTIONS = frozenset(
 """The sections that do not act on a run's training."""
 REVIEWED_SECTIONS = frozenset(
     {"data", "model", "task", "client", "participation", "server", "devices", "faults", "uplink", "memory"}
-    | {"checkpoint", "stop"}
+    | {"checkpoint", "stop", "groups"}
 )
 """The sections that need no declaration themselves. Any other section must declare its kinds, as a method does."""
 
@@ -171,7 +171,7 @@ def list_uncovered_uses(scenario: Any) -> Iterator[tuple[str, str]]:
         yield "data.normalise", "computes each channel's mean and deviation from all clients' data"
     if getattr(scenario.data, "missing", None) == "impute":
         yield "data.missing", "fills empty cells with statistics of all clients' data"
-    for path, part in walk_configs(scenario.participation, ("participation",)):
+    for path, part in walk_availability(scenario):
         if isinstance(part, LabelDirichlet):
             yield ".".join(path), "chooses the cohorts from the clients' labels"
     if scenario.stop is not None and scenario.stop.metric is not None:

@@ -51,14 +51,15 @@ def check_async_update_buffer_can_fill(
     devices: Devices | None,
     client: LocalTrainingConfig,
     folder: str,
+    groups: Any,
 ) -> ProblemIterator:
     """Reject availability and deadlines under which an asynchronous server would never receive an update."""
-    world = predict_environment(data, folder, (participation, devices), seed)
+    world = predict_environment(data, folder, (participation, devices, groups), seed)
     if not server.simulates_update_arrival_times or world is None:
         return
     if (
         explanation := explain_why_no_client_update_arrives(
-            participation, devices, client.local_steps, world, ALL_ROUNDS
+            participation, devices, client.local_steps, world, ALL_ROUNDS, groups
         )
     ) is not None:
         section, reason = explanation

@@ -16,6 +16,7 @@ from fedsim.scenario.checks.features import HUGE_VECTOR_SIZE
 from fedsim.scenario.checks.idle_settings import (
     find_empty_shares,
     find_late_rounds,
+    find_replaced_by_groups,
     find_rounds_at_zero_rate,
     list_trace_clocks,
 )
@@ -60,12 +61,18 @@ def explain_missing_participants(scenario: Scenario, num_clients: int | None = N
     # A buffered server waits for its updates, however many rounds that takes. Another check rejects it if none arrive.
     if count is None or scenario.buffered_server is not None:
         return None
-    sections = scenario.participation, scenario.devices
+    sections = scenario.effective_participation, scenario.devices, scenario.groups
     world = predict_environment(scenario.data, scenario.folder, sections, scenario.seed, count)
     if world is None:
         return None
-    steps = scenario.client.local_steps
-    return explain_why_no_client_update_arrives(scenario.participation, scenario.devices, steps, world, scenario.rounds)
+    return explain_why_no_client_update_arrives(
+        scenario.effective_participation,
+        scenario.devices,
+        scenario.client.local_steps,
+        world,
+        scenario.rounds,
+        scenario.groups,
+    )
 
 
 def explain_equal_client_weights(scenario: Scenario, num_examples: Ids) -> str | None:
@@ -131,6 +138,7 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
     yield from ((("strategy", key), text) for key, text in _find_ineffective_strategy_options(rule))
     yield from _find_server_type_warnings(scenario)
     yield from _find_idle_settings(scenario)
+    yield from find_replaced_by_groups(scenario)
 
 
 def _find_idle_settings(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:

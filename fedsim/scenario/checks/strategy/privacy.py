@@ -104,14 +104,14 @@ def explain_withheld_epsilon(scenario: Any) -> str | None:
     for path, reason in find_invalid_parts(vars(scenario), "central"):
         return f"of {'.'.join(path)}: {reason}"
     # An earlier release accepted such a run, so it can be resumed.
-    settings = scenario.strategy, scenario.participation, scenario.client, scenario.model
+    settings = scenario.strategy, scenario.effective_participation, scenario.client, scenario.model
     return next((f"it {text}" for text in find_unmet_privacy_assumptions(*settings)), None)
 
 
 def find_secret_sampling(scenario: Any) -> Literal["poisson", "fixed size"] | None:
     """Return the sampling that amplifies central privacy, or None if the cohorts must count as public."""
-    participation, rule = scenario.participation, scenario.strategy
-    changes_cohort = scenario.devices or scenario.faults or scenario.evaluate.held_out is not None
+    participation, rule = scenario.effective_participation, scenario.strategy
+    changes_cohort = scenario.effective_devices or scenario.faults or scenario.evaluate.held_out is not None
     if changes_cohort or participation.has_modulation_or_selection or scenario.effective_privacy.bands > 1:
         return None
     divides = getattr(rule, "normalise", "participants") == "participants"
@@ -136,7 +136,7 @@ def was_epsilon_corrected(scenario: Any) -> bool:
     """Return whether release 0.3 reported another epsilon for `dp_delta`."""
     if getattr(scenario.strategy, "dp_delta", None) is None:
         return False
-    lost_amplification = type(scenario.participation) is not Full and find_secret_sampling(scenario) is None
+    lost_amplification = type(scenario.effective_participation) is not Full and find_secret_sampling(scenario) is None
     return lost_amplification or explain_withheld_epsilon(scenario) is not None
 
 
