@@ -3,7 +3,7 @@
 
 name: fleet
 seed: 1
-rounds: 200
+rounds: 60
 
 data:
   dataset: digits
@@ -24,6 +24,7 @@ groups:
 
 devices: {deadline_s: 1}
 
-evaluate: {every: 20, clients: all}
+evaluate: {every: 10, clients: all}
 
 compare: [fedavg, fednova, fedau]
+seeds: 3

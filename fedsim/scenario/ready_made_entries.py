@@ -7,7 +7,7 @@ from typing import Any
 
 _TRAINING_SECTIONS = frozenset(
     "name seed rounds data model client task validation evaluate engine metrics checkpoint on_client_error "  # noqa: SIM905
-    "on_divergence stop folder compare sweep across tune card figure".split()
+    "on_divergence stop folder compare sweep across seeds tune card figure".split()
 )
 """The sections that keep their meaning without a federation. A ready-made entry drops all others."""
 REMOVED = object()

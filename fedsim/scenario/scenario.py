@@ -33,6 +33,7 @@ from fedsim.privacy.config import AnyPrivacy, ClientSidePrivacy, Privacy
 from fedsim.scenario.card import Card
 from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch
 from fedsim.scenario.figure import Figure
+from fedsim.scenario.history import History
 from fedsim.scenario.sections import (
     DEFAULT_HOSTS,
     DEFAULT_NODES,
@@ -52,7 +53,7 @@ from fedsim.scenario.yaml_tree import MappingNode
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.task import LearningTask
 
-STUDY_SECTIONS = frozenset({"compare", "across", "tune", "sweep", "card", "figure"})
+STUDY_SECTIONS = frozenset({"compare", "across", "seeds", "tune", "sweep", "card", "figure"})
 """The scenario sections that describe a set of runs (a study), such as a sweep. A single run ignores them."""
 
 
@@ -112,6 +113,7 @@ class ScenarioOrigin:
     labels: Mapping[int, str] = field(default_factory=dict)
     """The `label` of each entry of `compare:` that has one, by position."""
     settings: tuple[Setting, ...] = ()
+    history: History = field(default_factory=History)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -184,6 +186,14 @@ class Scenario:
     """The settings in which `fedsim compare` runs every entry: a list of values for each dotted key, as in
     `data.partition.alpha: [0.1, 1]`, or named groups of keys, as in `dataset: [{name: Digits, data.dataset: digits,
     model: linear}, ...]`. See [the guide](how-to/tables-and-figures.md).
+    """
+    seeds: (
+        Annotated[int, Ge(1), Le(100_000)]
+        | Annotated[tuple[Annotated[int, Ge(0), Le(2**63 - 1)], ...], MinLen(1)]
+        | None
+    ) = field(default=None, metadata=ADDED_LATER)
+    """The seeds of a comparison: their number, counted up from `seed`, or a list. `--seeds` takes precedence. With
+    null, there are five.
     """
     tune: Tuning | None = field(default=None, metadata=ADDED_LATER)
     """Tuning before a comparison: `{budget: 24}` gives each method 24 runs to find its best rates. See

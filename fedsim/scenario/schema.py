@@ -26,6 +26,7 @@ from fedsim.scenario.config_types import (
 from fedsim.scenario.error_messages import get_annotation_length_limits
 from fedsim.scenario.ready_made_entries import READY_MADE
 from fedsim.scenario.scenario import Scenario
+from fedsim.scenario.schema_references import allow_references, build_reference_test
 from fedsim.scenario.validation import build_pydantic_validator
 
 Schema = dict[str, Any]
@@ -46,7 +47,7 @@ def json_schema(plugin_classes: PluginClasses = ()) -> Schema:
     """Return the JSON Schema of scenario files, which editors use for completion and error checking.
 
     The schema uses draft 7, which editors support best. A file with `extends:` may omit any key inside its sections, so
-    only its section names are checked.
+    only its section names are checked. The same holds for a file with a reference such as `${rounds}`.
 
     Parameters
     ----------
@@ -68,17 +69,20 @@ def json_schema(plugin_classes: PluginClasses = ()) -> Schema:
         "anyOf": [compare_list["items"], _build_compare_entry_schema(schema["properties"]), *_NAMED_ENTRY_SCHEMAS]
     }
     schema["properties"]["sweep"]["anyOf"].insert(1, _build_hyperparameter_search_schema())
-    text = "A base scenario file. Keys that this file does not set are taken from the base."
+    extends = {
+        "anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}],
+        "description": "One or several base files. A later file overrides an earlier one, and this file overrides all.",
+    }
     partial_sections = {key: _build_partial_section_schema(key, value) for key, value in schema["properties"].items()}
     return {
         "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "fedsim scenario",
         "description": schema.pop("description"),
         "type": "object",
-        "if": {"required": ["extends"]},
+        "if": {"anyOf": [{"required": ["extends"]}, build_reference_test("#/if/anyOf/1")]},
         "then": {
             "additionalProperties": False,
-            "properties": {"extends": _build_string_schema(text), **partial_sections},
+            "properties": {"extends": extends, **allow_references(partial_sections)},
         },
         "else": schema,
         "definitions": dict(sorted(definitions.items())),

@@ -38,6 +38,7 @@ from fedsim.scenario.error_messages import (
     get_annotation_length_limits,
     join_with_or,
 )
+from fedsim.scenario.key_hints import suggest_synonym
 from fedsim.scenario.yaml_tree import (
     ListNode,
     MappingEntry,
@@ -293,11 +294,12 @@ def _suggest_for_unknown_key(
     choices = [tag for tag, cls in others.items() if name in get_config_keys(cls)]
     if choices:
         return f"; it is an option of {join_with_or(choices)}"
-    hint = did_you_mean(name, known)
+    hint = suggest_synonym(name, known, report.usual_key_paths) or did_you_mean(name, known)
     if hint:
         return hint
     usual_path = report.usual_key_paths.get(name, "")
-    if usual_path and usual_path.split(".")[0] not in path:
+    # Many sections have a `name` or a `kind`, so these keys point to none of them.
+    if usual_path and usual_path.split(".")[0] not in path and name not in ("name", "kind"):
         return f"; did you mean {usual_path!r}?"
     return f" (allowed here: {', '.join(known)})" if known else "; no keys are allowed here"
 

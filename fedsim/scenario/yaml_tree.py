@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass
 from enum import Enum
@@ -104,6 +105,14 @@ def is_unparsable_yaml_value(node: Node) -> bool:
     return isinstance(node, ScalarNode) and isinstance(node.value, UnparsableYamlValue)
 
 
+def parse_reference(node: Node) -> tuple[str, ...] | None:
+    """Return the key that a value such as `${client.lr}` names. Subclasses of `str` are never references."""
+    if not isinstance(node, ScalarNode) or type(node.value) is not str:
+        return None
+    match = re.fullmatch(r"\$\{([^{}]+)\}", node.value)
+    return tuple(match[1].strip().split(".")) if match else None
+
+
 def find_yaml_node_at_path(node: Node, path: Sequence[str]) -> Node | None:
     """Return the parsed YAML node at a key path, or None if it does not exist."""
     nearest = find_yaml_node_or_ancestor(node, path)
@@ -115,7 +124,7 @@ def expand_shorthand_to_mapping(node: Node, allowed: ValuesAllowedForKey) -> Nod
 
     A Python object becomes the mapping of its options. Other values are returned unchanged.
     """
-    if not isinstance(node, ScalarNode) or is_unparsable_yaml_value(node):
+    if not isinstance(node, ScalarNode) or is_unparsable_yaml_value(node) or parse_reference(node):
         return node
     if isinstance(node.value, PythonObjectInScenario):
         if allowed.extension_point is not None:
