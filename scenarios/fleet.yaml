@@ -22,7 +22,7 @@ groups:
     devices: {steps_per_s: {law: lognormal, median: 5, sigma: 0.5}}
     client: {local_steps: 5}
 
-devices: {deadline_s: 1}
+devices: {deadline_s: 1, late: partial}      # a slow phone sends the steps that it has finished
 
 evaluate: {every: 10, clients: all}
 

@@ -19,6 +19,8 @@ under a constant gradient of 1, divided by lr, and e_i is the same distance with
 Nesterov momentum, per-step learning rate schedules, and momentum together with a proximal term. Without a proximal
 term, equal step counts give results that are bitwise identical to FedAvg with `normalise: participants`.
 
+With partial work, tau_i is the number of steps that the client finished in this round.
+
 The server keeps no state. In an empty round, the model does not change.
 
 Departures from the paper: the participation process selects the clients. For momentum together with a proximal term,
@@ -96,7 +98,7 @@ def _compute_relative_normalizers(population: Population, cohort: Cohort) -> tup
         )
     else:
         normalizers = effective = np.arange(max_steps + 1, dtype=np.float64)
-    steps = population.steps[cohort.clients]
+    steps = population.steps[cohort.clients] if cohort.steps is None else cohort.steps
     return normalizers[steps] / normalizers[max_steps], effective[steps] / normalizers[max_steps]
 
 

@@ -50,7 +50,9 @@ class ClientBatches:
         self.num_examples = int(source.example_counts[client])
         self._source, self._ids = source, ids
         self._augment = TrainingImageAugmenter(work.augment, seed, round) if work.augment else None
-        self._batches = draw_batches(work, seed, round, ids, source.example_counts[ids])
+        self._batches = draw_batches(work, seed, round, ids, source.example_counts[ids]).stop_after(
+            adjustments.max_steps
+        )
 
     @property
     def examples(self) -> int:

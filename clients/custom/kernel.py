@@ -77,6 +77,7 @@ class LoopAdjustments:
 
     lr_factor: float = 1.0
     adjust_batch: Callable[[int, Batch, Ids], Batch] = lambda number, batch, positions: batch
+    max_steps: Ids | None = None
 
 
 NO_LOOP_ADJUSTMENTS = LoopAdjustments()
@@ -181,6 +182,8 @@ class UserTrainingCodeKernel:
                     results.append(self._work.train(*arguments))
                     continue
                 loop = LoopAdjustments(adjustments.lr_factor)
+                if adjustments.max_steps is not None:
+                    loop = replace(loop, max_steps=adjustments.max_steps[row : row + 1])
                 if hooks is not None:
                     lr = hooks.runner.work.get_lr(round) * adjustments.lr_factor
                     loop = replace(loop, adjust_batch=partial(_run_batch_hooks, hooks, row, lr))

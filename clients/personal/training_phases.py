@@ -61,11 +61,18 @@ class TrainingPhase:
 
         `adjustments` holds these options, such as a drift correction, for the clients in the slice `rows`.
         """
+        # A deadline shortens only the phases that are as long as ordinary local training.
+        if (self.epochs or self.steps) and (
+            adjustments.max_steps is not None or adjustments.completed_steps is not None
+        ):
+            adjustments = replace(adjustments, max_steps=None, completed_steps=None)
         if self.is_copy:
             shift = None if self.shift is None else self.shift[rows]
             return TrainingAdjustments(
                 shift,
                 completed_rounds=adjustments.completed_rounds,
+                completed_steps=adjustments.completed_steps,
+                max_steps=adjustments.max_steps,
                 draw_rounds=adjustments.draw_rounds,
                 frozen=self.frozen,
                 decay=self.decay,

@@ -64,7 +64,7 @@ class Population(ConstantDuringRun):
     num_examples : (N,) the number of training examples of each client.
     weights : (N,) each client's weight in the objective, summing to 1.
     probabilities : (N,) each client's probability of taking part in a round, in (0, 1], or None if unknown.
-    steps : (N,) the number of local steps that each client takes per round, or None if unknown.
+    steps : (N,) the number of local steps that each client takes per round, or None if unknown. See `Cohort.steps`.
     seed : the run's seed. A rule's random draws must depend only on the seed and the round.
     has_independent_participation : True if clients take part independently of each other and of earlier rounds.
     local_training : the scenario's `client:` section, or None if the local training settings are unknown.
@@ -141,6 +141,7 @@ class Cohort:
     delays : each update's staleness in asynchronous training, and None otherwise. Read it through `staleness`.
     server : the global model before the round, a keyed generator, and the examples that the server holds.
     draw : how a selector drew the clients from the available ones, if it knows its chances.
+    steps : with `devices.late: partial`, the local steps that each client takes. None means `Population.steps`.
 
     Examples
     --------
@@ -154,6 +155,7 @@ class Cohort:
     delays: Ids | None = field(default=None, compare=False, repr=False)
     server: ServerContext = field(default=NO_SERVER, compare=False, repr=False, kw_only=True)
     draw: Draw | None = field(default=None, compare=False, repr=False, kw_only=True)
+    steps: Ids | None = field(default=None, compare=False, repr=False, kw_only=True)
 
     def __len__(self) -> int:
         return len(self.clients)

@@ -12,6 +12,7 @@ from typing import get_args
 from fedsim.compat.tables import FIRST_METRICS
 from fedsim.metrics import measured
 from fedsim.metrics.measured import SUBJECTS
+from fedsim.metrics.measured.groups import define_group_scores
 from fedsim.metrics.metric import (
     EvaluatedModel,
     Fact,
@@ -39,6 +40,7 @@ _TASK_METRIC_NAME = re.compile(
     r"(?:mean|sd|q10|q50|q90|worst_decile|p[0-9]+|seen|never_seen|held_out|absent)"
 )
 """Matches the names derived from a task metric. The matching group is the task metric's own name."""
+_GROUP_SCORE_NAME = re.compile(r"group_(?:personal_)?([^.]+)\..+")
 
 MAIN_METRICS = ("test_accuracy", "node_accuracy_mean", "test_loss", "node_loss_mean", "distance", "consensus_distance")
 """The main metrics of a run, most important first. Summaries show the first one reported, or all if space allows."""
@@ -128,8 +130,13 @@ def is_custom_metric(name: str) -> bool:
     (True, False, False)
     """
     if "." in name or name in _built_in:
-        return False
+        return _is_group_metric(name)
     return name in METRICS or get_metric_definition(name) is None
+
+
+def _is_group_metric(name: str) -> bool:
+    # fedsim reports these only with a tag, so the bare name stays free for a user's metric.
+    return name in _built_in and "groups" in METRICS[name].when
 
 
 def list_custom_directions(reported: Iterable[str]) -> dict[str, str]:
@@ -153,12 +160,21 @@ def get_metric_definition(name: str) -> Metric | None:
     base = name.split(".", 1)[0]
     if base in _replaced:
         return METRICS[base] if METRICS[base].tagged == (base != name) else _replaced[base]
+    if name in _reported_by_plugins and _is_group_metric(name):
+        return None
     parts = _TASK_METRIC_NAME.fullmatch(base)
+    if base not in METRICS or not METRICS[base].tagged:
+        parts = parts or _GROUP_SCORE_NAME.fullmatch(name)
     metric = None if parts is None else find_configured_metric(str(parts[parts.lastindex or 0]))
     task_metrics = (
         ()
         if metric is None
-        else (define_test_metric(metric), *define_per_client_metrics(metric), *define_per_cluster_metrics(metric))
+        else (
+            define_test_metric(metric),
+            *define_per_client_metrics(metric),
+            *define_per_cluster_metrics(metric),
+            *define_group_scores(metric),
+        )
     )
     return next((candidate for candidate in task_metrics if candidate.name == base), None) or METRICS.get(base)
 
@@ -172,7 +188,8 @@ def get_metric_or_placeholder(name: str) -> Metric:
     if metric := get_metric_definition(name):
         return metric
     base = name.split(".", 1)[0]
-    if parts := _TASK_METRIC_NAME.fullmatch(base):  # An unknown task metric is shown where the accuracy would be.
+    # An unknown task metric is shown where the accuracy would be.
+    if parts := _TASK_METRIC_NAME.fullmatch(base) or _GROUP_SCORE_NAME.fullmatch(name):
         start, end = parts.span(parts.lastindex or 0)
         like = METRICS.get(f"{base[:start]}accuracy{base[end:]}")
         if like is not None and like.tagged == (base != name):

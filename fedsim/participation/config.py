@@ -7,8 +7,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-import numpy as np
-
 from fedsim.core import ClientHooks, EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.rng import derive_rng_key
@@ -197,25 +195,6 @@ def prefix_error_keys_with_section(key: str, problems: Iterable[tuple[str, str]]
     return ((f"{key}.{inner}", message) for inner, message in problems)
 
 
-def build_nested_process_environment(
-    world: EnvironmentInfo, index: int, first: int = 0, size: int | None = None
-) -> EnvironmentInfo:
-    """Return the seed and the clients for a participation process that is nested in another one.
-
-    For example, each group of clients in `participation: {kind: groups}` has its own nested process.
-
-    Parameters
-    ----------
-    world : the seed and the clients of the outer process.
-    index : the position of the nested process. Each position gets its own seed, so the processes are independent.
-    first, size : the first client ID and the number of clients of the nested process.
-    """
-    size = world.num_clients if size is None else size
-    counts = world.label_counts
-    return replace(
-        world,
-        seed=derive_rng_key(world.seed, "participation.part", index),
-        num_clients=size,
-        client_names=world.client_names.select(first, size),
-        label_counts=None if counts is None else lambda: np.asarray(counts())[first : first + size],
-    )
+def build_nested_process_environment(world: EnvironmentInfo, index: int) -> EnvironmentInfo:
+    """Return the environment of the process at `index` inside another one. Its own seed makes it independent."""
+    return replace(world, seed=derive_rng_key(world.seed, "participation.part", index))

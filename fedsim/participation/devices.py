@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from math import ceil
-from typing import Annotated
+from typing import Annotated, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt, Le
@@ -19,7 +19,7 @@ from fedsim.core.contracts import Vector
 from fedsim.participation import fedscale
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.config import Participation
-from fedsim.participation.numeric_table import read_client_table
+from fedsim.participation.numeric_table import find_client_rows, read_client_table
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.selector import Selection
 from fedsim.participation.speeds import Speeds, check_speeds, resolve_speeds
@@ -69,6 +69,9 @@ class Devices(TracksExplicitKeys):
     """The decimal separator in `file`. It is needed only if numbers such as 1,234 are ambiguous."""
     client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
     """Whether `file` gives the data's client names, or positions from 0. By default, names are tried first."""
+    late: Literal["drop", "partial"] = field(default="drop", metadata=ADDED_LATER)
+    """What happens to a client that is too slow for `deadline_s`. With `partial`, it takes the whole local steps that
+    fit between its download and its upload, and is absent only if none fits."""
 
     @property
     def can_drop_clients(self) -> bool:
@@ -96,6 +99,8 @@ class Devices(TracksExplicitKeys):
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for device options that are invalid regardless of the number of clients."""
+        if self.late == "partial" and self.deadline_s is None:
+            yield "late", "no client is late without a deadline; set `deadline_s`, or use `late: drop`"
         explicit = {name for name in _SPEEDS if self.was_key_set_by_user(name)}
         if len(explicit) == len(_SPEEDS):  # A stored scenario lists all three, at their defaults.
             explicit = set()
@@ -139,24 +144,10 @@ class Devices(TracksExplicitKeys):
                 raise ScenarioError(f"devices.batch_size: {self._check_fedscale_batch_size(True)}")
             return fedscale.read_speeds(path, world, self.batch_size, self.client_ids)
         table = read_client_table(path, _SPEEDS, world, self.client_ids, self.decimal)
-        clients = table.columns["client"]
-        _, first_rows = np.unique(clients, return_index=True)
-        repeated = np.ones(len(table), bool)
-        repeated[first_rows] = False
-        problems = table.build_invalid_row_errors(
-            repeated, "client", lambda row: f"{table.labels[row]} is listed twice"
-        )
+        problems = []
         for name in _SPEEDS:
             problems += table.build_invalid_row_errors(table.columns[name] <= 0, name, lambda row: "must be positive")
-        table.raise_if_rows_invalid(problems)
-        missing = np.setdiff1d(np.arange(world.num_clients), clients.astype(np.int64))
-        if missing.size:
-            names = world.client_names.names or range(world.num_clients)
-            raise ScenarioError(
-                f"{table.path}: has no line for client {names[missing[0]]} ({missing.size} clients are missing); "
-                "add one line of speeds per client"
-            )
-        order = np.argsort(clients)
+        order = find_client_rows(table, np.arange(world.num_clients), world, problems)
         return [table.columns[name][order] for name in _SPEEDS]
 
 

@@ -16,9 +16,13 @@ import numpy as np
 from annotated_types import Ge, Gt, Le, MinLen
 
 from fedsim.core import EnvironmentInfo, ScenarioError
+from fedsim.core.client_names import ClientIds
+from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import create_generator
+from fedsim.participation.probability_table import read_probabilities
+from fedsim.tabular.numbers import DecimalMark
 
 Probability = Annotated[float, Gt(0), Le(1)]
 
@@ -133,8 +137,37 @@ class UniformProbabilities(ProbabilityDistribution):
             yield "low", f"must not exceed high ({self.high:g}), got {self.low:g}"
 
 
+@dataclass(frozen=True, kw_only=True)
+class TableProbabilities(ProbabilityDistribution):
+    """The probabilities are a column of a table with one row per client, in any order.
+
+    Within a group, the table still refers to the clients of the whole run, and may have rows for other groups.
+    """
+
+    law: Literal["table"] = "table"
+    file: InputPath
+    """The table (CSV, Excel or JSON Lines). The path is relative to the scenario file."""
+    column: Annotated[str, MinLen(1)]
+    """The column with the probabilities, such as 0.05 or 5%."""
+    client: Annotated[str, MinLen(1)] = "client"
+    """The column that identifies the clients."""
+    client_ids: ClientIds | None = None
+    """Whether that column has the data's client names, or positions from 0. By default, names are tried first."""
+    decimal: DecimalMark | None = None
+    """The decimal separator. It is needed only if numbers such as 1,234 are ambiguous."""
+
+    def draw(self, world: EnvironmentInfo) -> Vector:
+        path = resolve_path(self.file, world.folder)
+        return read_probabilities(path, self.column, self.client, world, self.client_ids, self.decimal)
+
+    def find_problems(self) -> Iterator[tuple[str, str]]:
+        if self.column in (self.client, "client"):
+            yield "column", f"{self.column} identifies the clients; name the column with the probabilities"
+
+
 AnyProbabilityDistribution = Annotated[
-    LabelDirichlet | TwoLevelProbabilities | BetaProbabilities | UniformProbabilities, TaggedConfigUnion("law")
+    LabelDirichlet | TwoLevelProbabilities | BetaProbabilities | UniformProbabilities | TableProbabilities,
+    TaggedConfigUnion("law"),
 ]
 Probabilities = Probability | Annotated[tuple[Probability, ...], MinLen(1)] | AnyProbabilityDistribution
 
@@ -149,13 +182,14 @@ def get_probability_distributions() -> dict[str, type[ProbabilityDistribution]]:
     Examples
     --------
     >>> sorted(get_probability_distributions())
-    ['beta', 'label_dirichlet', 'two_level', 'uniform']
+    ['beta', 'label_dirichlet', 'table', 'two_level', 'uniform']
     """
     return {
         "label_dirichlet": LabelDirichlet,
         "two_level": TwoLevelProbabilities,
         "beta": BetaProbabilities,
         "uniform": UniformProbabilities,
+        "table": TableProbabilities,
     }
 
 
@@ -174,7 +208,12 @@ def check_probabilities(probabilities: Probabilities) -> Iterator[tuple[str, str
 
 
 def check_one_probability_per_client(probabilities: Probabilities, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-    """Yield (key, error message) if a list of participation probabilities does not have one entry per client."""
+    """Yield (key, error message) if a list or a table does not have one probability per client."""
+    if isinstance(probabilities, TableProbabilities):
+        try:
+            probabilities.draw(world)
+        except ScenarioError as error:
+            yield from (("probabilities.file", line) for line in str(error).splitlines())
     if not isinstance(probabilities, ProbabilityDistribution) and np.ndim(probabilities) == 1:
         length = np.size(np.asarray(probabilities))
         if length != world.num_clients:

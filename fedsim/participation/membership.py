@@ -14,7 +14,7 @@ from annotated_types import Ge, Gt, Le, MinLen
 from fedsim.core import EnvironmentInfo
 from fedsim.core.client_names import UNKNOWN, ClientIds, ClientMatch, ClientNames
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.contracts import Ids
+from fedsim.core.contracts import Ids, Vector
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,6 +51,16 @@ class Membership:
         """Return a group's clients, in the order in which its own lists refer to them."""
         first, end = self.boundaries[group : group + 2]
         return np.arange(first, end) if self.order is None else self.order[first:end]
+
+    def count_members(self, clients: Ids) -> Ids:
+        """Return how many of these ascending clients are in each group."""
+        if self.order is None:
+            return np.diff(clients.searchsorted(self.boundaries))
+        return np.bincount(self.labels[clients], minlength=len(self.boundaries) - 1)
+
+    def sum_by_group(self, values: Vector) -> Vector:
+        """Add up one value per client within each group."""
+        return np.add.reduceat(values if self.order is None else values[self.order], self.boundaries[:-1])
 
     @cached_property
     def labels(self) -> Ids:

@@ -95,7 +95,7 @@ class MessageAccount:
     ----------
     layout : the tensors of the model that the server holds.
     codec : compresses the summed vectors.
-    num_scalars : the length of an update that is a few scalars instead of a vector, or None.
+    num_scalars : the length of an update that is a few scalars instead of a vector, for all clients or each.
     declared_uploads : the shapes of the further arrays that client hooks send.
     first_sent_whole : the vectors that a client does not compress in its first upload, as under EF21.
     find_masks : maps a round and C clients to the parameters (C, d) that they exchange. None if no hook has a mask.
@@ -106,7 +106,7 @@ class MessageAccount:
     layout: Layout
     num_clients: int
     codec: Codec
-    num_scalars: int | None = None
+    num_scalars: int | Ids | None = None
     declared_uploads: Mapping[str, Shape] = field(default_factory=dict)
     first_sent_whole: frozenset[str] = frozenset()
     find_masks: Callable[[int, Ids], Mask | None] | None = None
@@ -135,7 +135,7 @@ class MessageAccount:
         if self.num_scalars is None:
             lengths = self._count_parameters(round, clients, messages.paused)
         else:
-            lengths = np.full(len(clients), self.num_scalars)
+            lengths = np.broadcast_to(self.num_scalars, self.num_clients)[clients]
         compressed = self.count_compressed_bytes(lengths)
         vectors = messages.uploads.difference(self.declared_uploads)
         declared = VALUE_BYTES * sum(prod(shape) for name, shape in self.declared_uploads.items() if _is_counted(name))

@@ -5,6 +5,7 @@ Their availability is `participation: {kind: groups}` in another spelling.
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
@@ -25,10 +26,13 @@ from fedsim.participation.membership import (
     check_group_keys,
     check_group_members,
     compute_boundaries,
+    find_listed_clients,
 )
 from fedsim.participation.processes import AnyParticipation
 from fedsim.participation.processes.groups import ClientGroup, Groups
 from fedsim.participation.speeds import Speeds, resolve_speeds
+
+log = logging.getLogger(__name__)
 
 Key = tuple[str, ...]
 _NAME = re.compile(r"\w([\w -]{0,58}\w)?")
@@ -184,6 +188,9 @@ def _check_speed_lists(groups: list[NamedGroup], num_clients: int) -> Iterator[t
 def find_members(groups: GroupsByName, world: EnvironmentInfo) -> Membership:
     """Return who is in which group. Raise ScenarioError if the groups do not fit the clients."""
     _raise_any(check_named_groups(groups, world))
+    for name, group in groups.items():
+        if group.clients and (warning := find_listed_clients(group, world).warning):
+            log.warning("groups.%s.clients: %s", name, warning)
     return assign_clients(list(groups.values()), world)
 
 

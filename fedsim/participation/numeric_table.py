@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
+from decimal import Decimal
 from itertools import compress
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import EnvironmentInfo, Problem
+from fedsim.core import EnvironmentInfo, Problem, ScenarioError
 from fedsim.core.client_names import UNKNOWN, ClientIds
 from fedsim.core.contracts import Ids, Vector
 from fedsim.tabular.cells import TableCells, find_matching_columns, read_cells
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
 from fedsim.tabular.numbers import DecimalMark, NumberParser
 from fedsim.tabular.skipped_rows import warn_about_reading, warn_once
+from fedsim.tabular.text_column import TextColumn
 
 Mask = npt.NDArray[np.bool_]
 
@@ -59,20 +62,27 @@ class NumericTable:
 
 
 def read_client_table(
-    path: Path, names: tuple[str, ...], world: EnvironmentInfo, ids: ClientIds | None, decimal: DecimalMark | None
+    path: Path,
+    names: tuple[str, ...],
+    world: EnvironmentInfo,
+    ids: ClientIds | None,
+    decimal: DecimalMark | None,
+    *,
+    client: str = "client",
+    percent: bool = False,
 ) -> NumericTable:
     """Read the numeric columns `names`, and the column `client` as positions among `world`'s clients.
 
     The row of an unknown client is left out, and recorded as an error like a row that cannot be read.
     """
-    table = read_table(path, names, decimal, labeled=True)
+    table = read_table(path, names, decimal, label=client, percent=percent)
     distinct = list(dict.fromkeys(table.labels))
     match = world.client_names.find(distinct, world.num_clients, ids)
     position_of = dict(zip(distinct, match.positions, strict=True))
     clients = np.array([position_of[label] for label in table.labels], np.float64)
     known = clients != UNKNOWN
     unknown = table.build_invalid_row_errors(
-        ~known, "client", lambda row: f"{table.labels[row][:40] or 'an empty name'} does not exist ({match.allowed})"
+        ~known, client, lambda row: f"{table.labels[row][:40] or 'an empty name'} does not exist ({match.allowed})"
     )
     if not known.any():
         table.raise_if_rows_invalid(unknown)
@@ -83,14 +93,33 @@ def read_client_table(
     return NumericTable(path, columns, table.lines[known], (*table.parse_problems, *unknown), labels)
 
 
+def find_client_rows(table: NumericTable, clients: Ids, world: EnvironmentInfo, problems: list[Problem]) -> Ids:
+    """Return the row of each client. Raise ScenarioError for the caller's `problems`, or unless each has one row."""
+    listed, first_rows = np.unique(table.columns["client"].astype(np.int64), return_index=True)
+    repeated = np.ones(len(table), bool)
+    repeated[first_rows] = False
+    twice = table.build_invalid_row_errors(repeated, "client", lambda row: f"{table.labels[row]} is listed twice")
+    table.raise_if_rows_invalid(twice + problems)
+    if len(missing := np.setdiff1d(clients, listed)):
+        names = world.client_names.names or range(world.num_clients)
+        text = f"has no line for client {names[missing[0]]} ({missing.size} clients are missing)"
+        raise ScenarioError(f"{table.path}: {text}; add one line per client")
+    return first_rows[listed.searchsorted(clients)]
+
+
 def read_table(
-    path: Path, names: tuple[str, ...], decimal: DecimalMark | None = None, *, labeled: bool = False
+    path: Path,
+    names: tuple[str, ...],
+    decimal: DecimalMark | None = None,
+    *,
+    label: str | None = None,
+    percent: bool = False,
 ) -> NumericTable:
     """Read the numeric columns `names` from a table file, such as a CSV or Excel file. Other columns are ignored.
 
     A row is left out if one of these cells is not a finite number. The returned table records an error for each such
-    row, so that the caller can report these errors together with its own. With `labeled`, the column `client` is
-    read too, as text.
+    row, so that the caller can report these errors together with its own. The column `label` is read too, as text.
+    With `percent`, 5% is read as 0.05.
 
     Raises
     ------
@@ -98,7 +127,7 @@ def read_table(
         use a decimal point or a decimal comma.
     """
     # Every format of `fedsim.tabular` is supported.
-    names = ("client", *names) if labeled else names
+    names = (label, *names) if label else names
     cells = read_cells(path, names)
     matches = [find_matching_columns(cells.names, name) for name in names]
     if any(len(indices) != 1 for indices in matches):
@@ -109,9 +138,13 @@ def read_table(
     for warning in filter(None, (cells.skipped, cells.quote_warning)):
         warn_once(path, warning)
     column_indices = {name: indices[0] for name, indices in zip(names, matches, strict=True)}
-    label_columns = [column_indices.pop("client")] if labeled else []
+    label_columns = [column_indices.pop(label)] if label else []
+    percentages = {name: _remove_percent_signs(cells, index) for name, index in column_indices.items() if percent}
     parser = NumberParser(cells, decimal, label_columns)
     columns = {name: parser.parse(index).values for name, index in column_indices.items()}
+    for name, rows in percentages.items():
+        # In binary, 0.7 / 100 is not 0.007.
+        columns[name][rows] = [float(Decimal(repr(value)).scaleb(-2)) for value in columns[name][rows].tolist()]
     valid = np.all([np.isfinite(values) for values in columns.values()], axis=0)
     # A short row is fine if only ignored columns are missing.
     ragged = {row: count for row, count in cells.irregular.items() if count > len(cells.names) or not valid[row]}
@@ -122,6 +155,14 @@ def read_table(
     labels = tuple(cell.strip() for index in label_columns for cell in compress(cells.get_column(index), valid))
     columns = {name: values[valid] for name, values in columns.items()}
     return NumericTable(path, columns, cells.lines[valid], tuple(problems), labels)
+
+
+def _remove_percent_signs(cells: TableCells, index: int) -> list[int]:
+    """Remove the signs from a column in place, and return the rows that had one."""
+    texts = cells.get_column(index)
+    bare = [re.sub(r"\s*[%\N{FULLWIDTH PERCENT SIGN}]\s*$", "", text) for text in texts]
+    cells.columns = [TextColumn(bare.copy) if k == index else column for k, column in enumerate(cells.columns)]
+    return [row for row, text in enumerate(texts) if text != bare[row]]
 
 
 def _describe_invalid_rows(

@@ -18,6 +18,7 @@ from fedsim.core.group_lengths import count_planned_steps
 from fedsim.core.rng import Mask
 from fedsim.participation.clock import RoundArrivals, VirtualClock
 from fedsim.participation.message_account import MessageAccount
+from fedsim.participation.partial_work import PartialWork
 
 
 @dataclass(frozen=True)
@@ -41,6 +42,7 @@ class RoundAttendance:
     ----------
     available : the clients among which `participation.select` chose, or None without it.
     questions : what the selector asked the clients.
+    steps : with partial work, the local steps for which each scheduled client has time.
     """
 
     round: int
@@ -48,6 +50,7 @@ class RoundAttendance:
     arrivals: RoundArrivals | None
     available: Ids | None = field(default=None, kw_only=True)
     questions: tuple[Question, ...] = field(default=(), kw_only=True)
+    steps: Ids | None = field(default=None, kw_only=True)
 
     @property
     def participants(self) -> Ids:
@@ -69,6 +72,7 @@ class ParticipationSimulator:
         failure.
     availability : the process before `participation.select`, or None without it.
     is_adaptive : whether `process` gives only the available clients, so that each round needs `set_cohort`.
+    partial_work : what steps cost, if slow clients stop early.
     """
 
     process: ParticipationProcess
@@ -78,6 +82,7 @@ class ParticipationSimulator:
     find_lost_replies: Callable[[int, Ids], Mask] | None = None
     availability: ParticipationProcess | None = field(default=None, kw_only=True)
     is_adaptive: bool = field(default=False, kw_only=True)
+    partial_work: PartialWork | None = field(default=None, kw_only=True)
     _last: RoundAttendance | None = field(default=None, init=False, repr=False)
 
     def compute_round_attendance(self, round: int) -> RoundAttendance:
@@ -91,17 +96,39 @@ class ParticipationSimulator:
         self, round: int, scheduled: Ids, available: Ids | None, questions: tuple[Question, ...] = ()
     ) -> RoundAttendance:
         """Fix the selected clients of a round, and simulate their replies."""
-        arrivals = None
+        attendance = RoundAttendance(round, scheduled, None, available=available, questions=questions)
         if self.clock is not None:
             silent = None if self.find_lost_replies is None else self.find_lost_replies(round, scheduled)
             sizes = self.account.predict_bytes(round, scheduled)
-            arrivals = self.clock.simulate_client_reply_times(
-                round, scheduled, self.local_steps[scheduled], *sizes, silent
-            )
+            if self.partial_work is not None:
+                steps = self.partial_work.fit_steps(self.clock, round, scheduled, *sizes)
+                self._last = attendance = replace(attendance, steps=steps)
+            work = self.count_gradients(round, scheduled)
+            arrivals = self.clock.simulate_client_reply_times(round, scheduled, work, *sizes, silent)
             if questions:
                 arrivals = replace(arrivals, seconds=self._time_round(self.clock, round, arrivals, questions))
-        self._last = RoundAttendance(round, scheduled, arrivals, available=available, questions=questions)
-        return self._last
+            attendance = replace(attendance, arrivals=arrivals)
+        self._last = attendance
+        return attendance
+
+    def limit_steps(self, round: int, clients: Ids) -> Ids | None:
+        """Return the steps after which clients stop if they train in a round, or None without partial work."""
+        if self.partial_work is None or self.clock is None:
+            return None
+        last = self._last
+        if last and last.round == round and last.steps is not None and np.isin(clients, last.scheduled).all():
+            steps = last.steps[last.scheduled.searchsorted(clients)]
+        else:
+            steps = self.partial_work.fit_steps(self.clock, round, clients, *self.account.predict_bytes(round, clients))
+        # A selector may ask a client that would be late.
+        return np.maximum(steps, 1)
+
+    def count_gradients(self, round: int, clients: Ids) -> Ids:
+        """Return the work for which the clock charges these clients in a round."""
+        steps = self.limit_steps(round, clients)
+        if self.partial_work is None or steps is None:
+            return self.local_steps[clients]
+        return self.partial_work.count_gradients(clients, steps)
 
     def _time_round(
         self, clock: VirtualClock, round: int, arrivals: RoundArrivals, questions: tuple[Question, ...]
@@ -123,7 +150,7 @@ class ParticipationSimulator:
         senders = arrivals.accepted
         if self.find_lost_replies is not None:
             senders = senders[~self.find_lost_replies(round, senders)]
-        steps = np.maximum(self.local_steps[senders] - trained[senders], 0)
+        steps = np.maximum(self.count_gradients(round, senders) - trained[senders], 0)
         return float(seconds + do_work(senders, steps, *self.account.predict_bytes(round, senders)).max(initial=0.0))
 
     def record_next_downloads(self, round: int) -> None:

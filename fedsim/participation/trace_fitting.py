@@ -189,7 +189,7 @@ def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[A
         owners, start, end, lengths = read_availability_windows(path)
         clients, length, times = int(owners.max()) + 1, float(lengths.max()), np.floor(np.concatenate([start, end]))
     else:
-        table = read_table(path, ("start_s", "end_s"), labeled=True)
+        table = read_table(path, ("start_s", "end_s"), label="client")
         table.raise_if_rows_invalid([])
         labels = sorted(set(table.labels) - {""})
         if any(character.isalpha() for label in labels if parse_whole_number(label) is None for character in label):

@@ -13,7 +13,16 @@ import numpy.typing as npt
 
 from fedsim.core import ClientHookInputs, Task, TrainedClients, TrainingAdjustments
 from fedsim.core.aggregation_requests import BUFFERS, DELTA
-from fedsim.core.client_hooks import NO_ADJUSTMENTS, OWN_MODEL, OWN_MODEL_OFFSET, SENT_MODELS, STEP_METHODS, Rows, Shape
+from fedsim.core.client_hooks import (
+    MAX_STEPS,
+    NO_ADJUSTMENTS,
+    OWN_MODEL,
+    OWN_MODEL_OFFSET,
+    SENT_MODELS,
+    STEP_METHODS,
+    Rows,
+    Shape,
+)
 from fedsim.core.contracts import Ids
 from fedsim.pipeline.checked_hook import CheckedHook
 from fedsim.pipeline.hook_list import (
@@ -176,6 +185,8 @@ class ClientHookRunner:
             parts = replace(
                 parts, start=start, delta_from_start=parts.delta_from_start or parts.start is None, zeroed=None
             )
+        if (limits := instructions.per_client.get(MAX_STEPS)) is not None:
+            parts = replace(parts, max_steps=limits[self.task.clients.searchsorted(clients)].astype(np.int64))
         draws = None if self._draw_rounds is None else np.array([self._draw_rounds[c] for c in clients.tolist()])
         return lane, replace(
             parts,

@@ -122,8 +122,11 @@ class Ledger:
         count = len(self.uses)
         return {"charges": np.zeros(count), "trainings": np.zeros(count, np.int64), "withheld": ""}
 
-    def add_round(self, spending: Spending, started: Ids, summed: Ids) -> Spending:
-        """Charge a round in which the clients `started` began to train, and the updates of `summed` were used."""
+    def add_round(self, spending: Spending, started: Ids, summed: Ids, steps: Ids | None = None) -> Spending:
+        """Charge a round in which the clients `started` began to train, and the updates of `summed` were used.
+
+        With partial work, `steps` has the local steps of each training.
+        """
         trainings = np.bincount(started, minlength=len(self.uses))
         return {**spending, "trainings": spending["trainings"] + trainings, **self._charge(spending, trainings, summed)}
 
@@ -152,6 +155,17 @@ class Ledger:
                 "epsilon": [float(epsilons[ids].mean()) for ids in tenths],
             },
         }
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class StepLedger(Ledger):
+    """Charges each local step, because a client may stop before its `planned` steps."""
+
+    planned: Ids
+
+    def add_round(self, spending: Spending, started: Ids, summed: Ids, steps: Ids | None = None) -> Spending:
+        taken = np.bincount(started, self.planned[started] if steps is None else steps, len(self.uses))
+        return {**super().add_round(spending, started, summed), "charges": spending["charges"] + taken}
 
 
 class SecretCohortLedger(Ledger):

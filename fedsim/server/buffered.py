@@ -24,7 +24,7 @@ from fedsim.backends import flower_records
 from fedsim.backends.grid import NodeGrid, RoundWork
 from fedsim.core import Cohort, Failure, Reply, Task
 from fedsim.core.aggregation_requests import MODEL_LAG
-from fedsim.core.client_hooks import NO_INSTRUCTIONS, SENT_MODELS, ClientInstructions
+from fedsim.core.client_hooks import MAX_STEPS, NO_INSTRUCTIONS, SENT_MODELS, ClientInstructions
 from fedsim.core.contracts import LinearSum, Parameters, SumRequest, Sums
 from fedsim.core.errors import ScenarioError
 from fedsim.core.messages import AsyncTrainingJobs, ClientTrainingJob
@@ -33,6 +33,7 @@ from fedsim.participation.buffered.arrival_schedule import (
     ServerStep,
     TrainingJob,
     list_client_ids_of_jobs,
+    list_steps_of_jobs,
 )
 from fedsim.server.base import JobsInFlight, ModelVersion, RoundResult, ServerState
 from fedsim.server.strategy import RuleStrategy
@@ -83,9 +84,9 @@ class BufferedStrategy(RuleStrategy):
         for job in step.buffer:
             arrivals.setdefault(job.client % self.num_nodes, []).append(job)
         tasks = super().build_node_training_tasks(server_round)
-        # An early job would start from the global model.
-        sends_models = any(one.order and SENT_MODELS in one.order.per_client for one in self._versions.values())
-        ahead = {} if sends_models else self._choose_clients_to_train_in_advance(arrivals)
+        # An early job would start from the global model, and take all its steps.
+        sent = {name for one in self._versions.values() if one.order for name in one.order.per_client}
+        ahead = {} if sent & {SENT_MODELS, MAX_STEPS} else self._choose_clients_to_train_in_advance(arrivals)
         # All tasks share the same mappings, so that a back end sends each version once.
         needed = {job.version for job in step.buffer if job.number not in self._slots}
         needed |= {job.version for jobs in ahead.values() for job in jobs}
@@ -110,11 +111,8 @@ class BufferedStrategy(RuleStrategy):
         The snapshot includes any extra data that the strategy sends to these clients with the model.
         """
         jobs = tuple(sorted(step.dispatched, key=lambda job: job.client))
-        order = (
-            self.build_client_instructions(state, Cohort(step.number, list_client_ids_of_jobs(jobs))).to_float32()
-            if jobs
-            else NO_INSTRUCTIONS
-        )
+        cohort = Cohort(step.number, list_client_ids_of_jobs(jobs), steps=list_steps_of_jobs(jobs))
+        order = self.build_client_instructions(state, cohort).to_float32() if jobs else NO_INSTRUCTIONS
         if order.skips_communication:
             raise ScenarioError(
                 "strategy.name: this strategy has rounds without communication, which an asynchronous server does not "
@@ -200,8 +198,11 @@ class BufferedStrategy(RuleStrategy):
     def _build_cohort_from_replies(self, invited: Cohort, replies: Sequence[Reply]) -> Cohort:
         for number in (number for reply in replies for number in reply.postponed):
             del self._slots[number]  # The job failed ahead of its arrival. It trains again, and is reported then.
-        delays = invited.staleness[self._find_arrived_update_indices(invited, replies)]
-        return replace(super()._build_cohort_from_replies(invited, replies), delays=delays)
+        arrived = self._find_arrived_update_indices(invited, replies)
+        steps = None if invited.steps is None else invited.steps[arrived]
+        return replace(
+            super()._build_cohort_from_replies(invited, replies), delays=invited.staleness[arrived], steps=steps
+        )
 
     def _add_server_terms_to_update_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
         """Add the sums that an asynchronous server computes itself to the sums of client updates from the nodes.

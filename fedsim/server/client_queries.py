@@ -72,7 +72,7 @@ class RunningClients:
         # The senders train again in the round itself, to the same result. The others must keep nothing.
         self.grid.call_nodes("discard_round", {reply.node: (self.round,) for reply in replies})
         sizes, _ = self.environment.account.predict_bytes(self.round, asked)
-        self.questions.append(Question(asked, self.environment.local_steps[asked], sizes, trains=True))
+        self.questions.append(Question(asked, self.environment.count_gradients(self.round, asked), sizes, trains=True))
         norms = np.full(len(asked), np.nan)
         if replies:
             replied = asked.searchsorted(np.sort(np.concatenate([reply.clients for reply in replies])))

@@ -16,6 +16,7 @@ from flwr.serverapp import Grid
 from fedsim.backends import flower_arrays, flower_records
 from fedsim.backends.flower_strategy_messages import ARRAYS, METRICS, params_to_named_arrays
 from fedsim.backends.grid import cast_replies_to_flower_messages
+from fedsim.backends.step_limit import add_step_limit
 from fedsim.core import Cohort, Failure, Layout, Reply, ScenarioError
 from fedsim.core.aggregation_requests import sum_statistics_exactly
 from fedsim.core.attackers import Attackers
@@ -47,7 +48,9 @@ class FlowerBuiltinStrategy(ServerStrategy):
         seed: int,
         adapters: AdapterLayout | None = None,
         attackers: Attackers | None = None,
+        limit_steps: Callable[[int, Ids], Ids | None] | None = None,
     ) -> None:
+        self._limit_steps = limit_steps
         logging.getLogger("flwr").setLevel(logging.WARNING)
         self.config, self.name = config, config.flower
         self.flower_strategy: Any = builtin.build_strategy(config)
@@ -85,8 +88,12 @@ class FlowerBuiltinStrategy(ServerStrategy):
                     server_round, model, config, _AvailableClientsGrid(grid, self._cohort, nodes)
                 )
             )
-        for message in messages:
+        clients = np.array([message.metadata.dst_node_id - nodes[0] for message in messages], np.int64)
+        steps = None if self._limit_steps is None else self._limit_steps(server_round, clients)
+        for position, message in enumerate(messages):
             _add_model_buffers(message.content, self.layout, state.params)
+            if steps is not None:
+                message.content = add_step_limit(message.content, int(steps[position]))
         return sorted(messages, key=lambda message: message.metadata.dst_node_id)
 
     def aggregate_train(

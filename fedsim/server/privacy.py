@@ -12,7 +12,7 @@ from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.data.table import Table
 from fedsim.privacy.central import CentralPrivacy
 from fedsim.privacy.config import ClientSidePrivacy
-from fedsim.privacy.ledger import KnownCohortLedger, Ledger, Mechanisms, SecretCohortLedger
+from fedsim.privacy.ledger import KnownCohortLedger, Ledger, Mechanisms, SecretCohortLedger, StepLedger
 from fedsim.privacy.noise import MAX_NOISE, GaussianSumNoise
 from fedsim.scenario import Scenario
 from fedsim.scenario.checks.privacy_validity import is_weighted_average, list_uncovered_uses
@@ -101,6 +101,9 @@ def build_ledger(
     if isinstance(privacy, ClientSidePrivacy):
         work = population.local_training or scenario.client
         mechanisms, uses = privacy.describe_noisy_training(population.num_examples, work)
+        if privacy.kind == "dp_sgd" and scenario.devices is not None and scenario.devices.late == "partial":
+            once = np.ones_like(uses)
+            return StepLedger(mechanisms=mechanisms, uses=once, planned=uses, description=description, **common)
         return Ledger(mechanisms=mechanisms, uses=uses, description=description, **common)
     assert isinstance(privacy, CentralPrivacy)
     coefficients = compute_coefficients(scenario.strategy.rule, population)

@@ -33,7 +33,7 @@ from fedsim.core.aggregation_requests import (
     select_request_for_node,
     sum_statistics_exactly,
 )
-from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
+from fedsim.core.client_hooks import MAX_STEPS, NO_INSTRUCTIONS, ClientInstructions
 from fedsim.core.contracts import Ids, Parameters, RuleState, SumRequest, Sums, Vector
 from fedsim.core.server_context import ModelRunner, ServerContext
 from fedsim.core.state_serialization import flatten_state
@@ -73,6 +73,7 @@ class RuleStrategy(ServerStrategy):
     server_lr_factor : a factor for the server's learning rate.
     trains_offline : whether absent clients train too, even if the rule does not ask for it.
     upload_shapes : the shapes of the further arrays that hooks send.
+    limit_steps : maps a round and client ids to the steps for which they have time, or to None for all steps.
     """
 
     def __init__(
@@ -93,7 +94,9 @@ class RuleStrategy(ServerStrategy):
         server_lr_factor: float = 1.0,
         trains_offline: bool = False,
         upload_shapes: Shapes | None = None,
+        limit_steps: Callable[[int, Ids], Ids | None] | None = None,
     ) -> None:
+        self._limit_steps = limit_steps
         self.upload_shapes = upload_shapes
         self.rule = hide_held_out_clients(rule, population)
         self.correction = self.rule.get_correction()
@@ -271,13 +274,18 @@ class RuleStrategy(ServerStrategy):
 
     def _choose_cohort(self, round: int) -> Cohort:
         """Return the clients that are asked to send an update in a round."""
-        return Cohort(round, self.participation(round))
+        clients = self.participation(round)
+        steps = None if self._limit_steps is None else self._limit_steps(round, self.client_ids[clients])
+        return Cohort(round, clients, steps=steps)
 
     def _build_cohort_from_replies(self, invited: Cohort, replies: Sequence[Reply]) -> Cohort:
         """Return the clients whose updates arrived in a round, with their summed statistics such as the loss."""
         clients = np.sort(np.concatenate([reply.clients for reply in replies] or [np.zeros(0, np.int64)]))
         indices = np.searchsorted(self.client_ids, clients)  # From the run's ids to indices into this population.
-        return Cohort(invited.round, indices, sum_statistics_exactly(reply.statistics for reply in replies))
+        steps = None if invited.steps is None else invited.steps[invited.clients.searchsorted(indices)]
+        return Cohort(
+            invited.round, indices, sum_statistics_exactly(reply.statistics for reply in replies), steps=steps
+        )
 
     def _add_server_terms_to_update_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
         """Add the sums that the server computes itself. A synchronous server has none."""
@@ -309,6 +317,8 @@ class RuleStrategy(ServerStrategy):
         """Return the data that the aggregation rule and its drift correction send to the clients with the model."""
         cohort = self._add_context(state, cohort)
         instructions = self.rule.build_instructions(state.rule, cohort)
+        if cohort.steps is not None:
+            instructions = instructions.merge(ClientInstructions(per_client={MAX_STEPS: cohort.steps.astype(float)}))
         return (
             instructions
             if self.correction is None

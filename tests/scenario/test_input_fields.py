@@ -36,6 +36,9 @@ NON_INPUT_FIELDS = {
     ("Figure", "xlabel"),
     ("Figure", "ylabel"),
     ("Scenario", "across"),
+    ("Scenario", "groups"),
+    *((name, "clients") for name in ("ClientGroup", "NamedGroup")),
+    *(("TableProbabilities", name) for name in ("column", "client")),
     ("Scenario", "name"),
     ("Scenario", "folder"),  # where inputs are looked for
     ("Hub", "subset"),
@@ -98,8 +101,8 @@ def configs(annotation: Any, seen: dict[str, type]) -> Iterator[type]:
             yield cls
             for key in get_config_keys(cls).values():
                 yield from configs(key.annotation, seen)
-    if allowed.item_type is not None:
-        yield from configs(allowed.item_type, seen)
+    if inner := allowed.item_type or allowed.named_type:
+        yield from configs(inner, seen)
 
 
 ALL = [Scenario, *(cls for key in get_config_keys(Scenario).values() for cls in configs(key.annotation, {}))]
@@ -218,6 +221,10 @@ def devices(folder: Path, version: int) -> None:
     (folder / "in.csv").write_text("client,steps_per_s,up_bytes_per_s,down_bytes_per_s\n" + "\n".join(lines))
 
 
+def uptimes(folder: Path, version: int) -> None:
+    (folder / "in.csv").write_text(f"client,p\n0,1\n1,1\n2,0.{version + 1}\n")
+
+
 def schedule(folder: Path, version: int) -> None:
     write_schedule(folder / "in.npz", Full().process(EnvironmentInfo(0, 3)), 4 + version)
 
@@ -271,6 +278,14 @@ EXAMPLES: list[Example] = [
     ("Cifar100", "path", cifar100, "in", "data.path", {"data": {"dataset": "cifar100", "clients": 3}}),
     ("Hub", "path", hub, "in", "data.path", {"data": {"dataset": "hub", "clients": 3, "features": "a"}}),
     ("Trace", "file", trace, "in.csv", "participation.file", {"participation": {"kind": "trace", "round_s": 1}}),
+    (
+        "TableProbabilities",
+        "file",
+        uptimes,
+        "in.csv",
+        "groups.all.participation.probabilities.file",
+        {"groups": {"all": {"participation": {"kind": "markov", "probabilities": {"law": "table", "column": "p"}}}}},
+    ),
     ("Devices", "file", devices, "in.csv", "devices.file", {"devices": {}}),
     ("Schedule", "file", schedule, "in.npz", "participation.file", {"participation": {"kind": "schedule"}}),
     (

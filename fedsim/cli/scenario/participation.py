@@ -52,6 +52,7 @@ def participation(
     """
     from fedsim.core import EnvironmentInfo, ScenarioError
     from fedsim.data.client_naming import get_client_names
+    from fedsim.participation.named_groups import find_members
     from fedsim.participation.schedules.plots import write_schedule_plots
     from fedsim.participation.schedules.report import schedule_statistics_to_dict
     from fedsim.participation.schedules.statistics import summarize_participation_process
@@ -83,7 +84,8 @@ def participation(
         loaded.seed, data.num_clients, data.label_counts, loaded.folder, client_names=get_client_names(data)
     )
     process = build_scenario_process(loaded, environment)
-    summary = summarize_participation_process(process, rounds or loaded.rounds)
+    membership = find_members(loaded.groups, environment) if loaded.groups else None
+    summary = summarize_participation_process(process, rounds or loaded.rounds, list(loaded.groups or ()), membership)
     sample = _pick_evenly_spaced_clients(data.num_clients)
     labels = data.label_counts(sample)
     rates = (summary.participation_rates if summary.probabilities is None else summary.probabilities)[sample]

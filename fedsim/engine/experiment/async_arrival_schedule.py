@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
@@ -55,7 +56,8 @@ def build_arrival_schedule(
     if server.arrivals is not None:
         listed = build_schedule_from_arrival_list(server.arrivals, info.num_clients, durations)
         return listed.drop_stale_updates(server.max_staleness)
-    return SimulatedAsyncSchedule(server, environment.process, environment.clock, durations, faults, limits)
+    shorten = None if environment.partial_work is None else partial(durations.shorten, environment.partial_work)
+    return SimulatedAsyncSchedule(server, environment.process, environment.clock, durations, faults, limits, shorten)
 
 
 def check_arrival_schedule(schedule: UpdateArrivalSchedule, rounds: int) -> None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -31,10 +32,14 @@ from fedsim.metrics.client_scores import (
     ClientScores,
     average_scores_by_rounds_absent,
 )
+from fedsim.metrics.measured.groups import PREFIX_BY_MODEL_KIND
 from fedsim.metrics.metric import CLIENT_STATISTICS, GROUPS_BY_MODEL_KIND
 from fedsim.participation.held_out_clients import draw_held_out_clients
+from fedsim.participation.membership import Membership
 from fedsim.scenario import Scenario
 from fedsim.task import LearningTask
+
+log = logging.getLogger(__name__)
 
 ServerModels = Sequence[tuple[Parameters, Ids | None]]
 """The server's models, each with the ids of the clients that use it; None stands for all clients."""
@@ -71,6 +76,7 @@ class ClientEvaluation:
         evaluate these models. Fine-tuning at evaluation time does not count.
     evaluates_last_trained : whether the workers also evaluate the model that each client trained most recently.
     weights : (M,) the clients' weights in the mean, unless they count equally.
+    named_groups : (M,) the members of each of the scenario's `groups`.
     """
 
     evaluator: ClientEvaluator
@@ -80,6 +86,7 @@ class ClientEvaluation:
     has_personal_models: bool = False
     evaluates_last_trained: bool = False
     weights: Ids | None = None
+    named_groups: Mapping[str, Mask] = field(default_factory=dict)
 
     def evaluate(
         self,
@@ -119,7 +126,17 @@ class ClientEvaluation:
         for number, (_, members) in enumerate(models):
             if members is not None and len(group_scores := values["client"][np.isin(ids, members) & trains]):
                 metrics[f"cluster_client_{metric.name}.{number}"] = float(np.nanmean(group_scores))
-        return metrics, scores
+        return metrics | self._average_named_groups(scores), scores
+
+    def _average_named_groups(self, scores: ClientScores) -> dict[str, float]:
+        metrics = {}
+        for kind, prefix in PREFIX_BY_MODEL_KIND.items():
+            for name, members in self.named_groups.items() if kind in scores.values else ():
+                values = scores.get_scores_of_included_clients(kind)
+                if (known := members & ~np.isnan(values)).any():
+                    weights = None if self.weights is None else self.weights[known]
+                    metrics[f"{prefix}_{scores.metric}.{name}"] = float(np.average(values[known], weights=weights))
+        return metrics
 
     def _summarize_client_scores(self, scores: ClientScores, groups: Mapping[str, Mask]) -> dict[str, float]:
         """Summarize the clients' individual evaluation scores as named metrics, such as their mean and quantiles.
@@ -180,6 +197,8 @@ class ClientEvaluation:
         for kind in self._evaluated_model_kinds:
             groups = (key for key in GROUPS_BY_MODEL_KIND[kind] if key != "held_out" or self.is_held_out.any())
             names += [f"{kind}_{self.evaluator.metric.name}_{key}" for key in (*CLIENT_STATISTICS, *deciles, *groups)]
+            if prefix := PREFIX_BY_MODEL_KIND.get(kind):
+                names += [f"{prefix}_{self.evaluator.metric.name}.{name}" for name in self.named_groups]
         return tuple(names)
 
 
@@ -224,6 +243,7 @@ def create_client_evaluation(
     task: LearningTask | None,
     evaluator: Evaluator,
     segments: ParameterRoles,
+    membership: Membership | None = None,
 ) -> ClientEvaluation | None:
     """Set up the per-client evaluation that `evaluate.clients` requests. Return None if the key is not set.
 
@@ -259,8 +279,11 @@ def create_client_evaluation(
     has_own_models = scenario.personalization is not None or has_personal_state or not has_server(scenario.strategy)
     description |= {"personal_models": True} if has_own_models else {}
     weights = counts[chosen] if scenario.evaluate.client_weights == "examples" else None
+    named = {name: membership.labels[chosen] == k for k, name in enumerate(scenario.groups or ()) if membership}
+    for name in (name for name, members in named.items() if not members.any()):
+        log.warning("evaluate.clients: no client of the group %s is scored, so it has no score of its own", name)
     return ClientEvaluation(
-        clients, probabilities, description, held_out, has_own_models, scenario.evaluate.last_seen, weights
+        clients, probabilities, description, held_out, has_own_models, scenario.evaluate.last_seen, weights, named
     )
 
 

@@ -24,6 +24,7 @@ from fedsim.clients.evaluation_batch_size import DEFAULT_BATCH_SIZE
 from fedsim.clients.gossip.node import GossipNode
 from fedsim.clients.gossip.state import GossipSettings
 from fedsim.clients.hooks import assemble_hooks
+from fedsim.clients.hooks.round_counts import CountSteps
 from fedsim.clients.kernels.native.library import describe_library
 from fedsim.clients.kernels.native.selection import refuse_if_required
 from fedsim.clients.node import Node
@@ -56,6 +57,7 @@ from fedsim.core.contracts import WEIGHT, Ids, Parameters, RuleState
 from fedsim.core.flower_project import read_flower_project
 from fedsim.core.group_lengths import count_by_group
 from fedsim.core.needs import collect_needs, has_server
+from fedsim.core.personalization import override_epochs_or_steps
 from fedsim.core.training_method import BuiltInTraining
 from fedsim.data import Partitioned, QuadraticData
 from fedsim.data.client_naming import get_client_names
@@ -77,6 +79,7 @@ from fedsim.participation.held_out_clients import ProcessWithoutHeldOutClients
 from fedsim.participation.membership import Membership
 from fedsim.participation.message_account import MessageAccount
 from fedsim.participation.named_groups import apply_group_lengths
+from fedsim.participation.partial_work import PartialWork
 from fedsim.participation.selector import Selection, get_adaptive_selector
 from fedsim.participation.simulator import ParticipationSimulator, count_local_steps
 from fedsim.pipeline.hook_list import HookList
@@ -265,6 +268,7 @@ class Experiment:
             "robust": isinstance(scenario.strategy.rule, RobustRule),
             "sampling": self.gossip_settings is None and not self.began_before_release_0_6,
             "isolation": self.gossip_settings is not None and not self.began_before_format(6),
+            "groups": self.membership is not None,
             "probe": scenario.probe is not None,
             "privacy": getattr(scenario.effective_privacy, "delta", None) is not None,
             "checkpoints": scenario.checkpoint is not None,
@@ -330,7 +334,8 @@ class Experiment:
             last_seen=scenario.evaluate.last_seen,
             has_server=has_server(scenario.strategy),
         )
-        return HookList(hooks, self.client_setup)
+        counting = (CountSteps(),) if scenario.client.carry_batches and self.partial_work is not None else ()
+        return HookList((*hooks, *counting), self.client_setup)
 
     @cached_property
     def client_state(self) -> ClientStateLayout:
@@ -508,7 +513,7 @@ class Experiment:
         if self.scenario.evaluate.clients is None:
             return None
         parts = self.data, self.population, self.task, self.evaluator, self.trainer.segments
-        return create_client_evaluation(self.scenario, *parts)
+        return create_client_evaluation(self.scenario, *parts, self.membership)
 
     @cached_property
     def availability(self) -> ParticipationProcess | None:
@@ -545,22 +550,47 @@ class Experiment:
     @cached_property
     def message_account(self) -> MessageAccount:
         """The sizes of the messages between server and clients. Some depend on earlier rounds of the run."""
-        return build_message_account(self.scenario, self.hook_list, self.aggregation_steps, self.clock)
+        account = build_message_account(self.scenario, self.hook_list, self.aggregation_steps, self.clock)
+        work = self.local_training
+        if account.num_scalars is not None and work.group_lengths is not None:
+            account.num_scalars = count_by_group(
+                lambda own, sizes: np.full(len(sizes), own.work.count_uploaded_scalars(own)),
+                work,
+                self.data.num_examples,
+            )
+        return account
 
-    def _create_participation_simulator(self) -> ParticipationSimulator:
-        work, method = self.local_training, self.scenario.personal
+    def _count_gradients(self, work: LocalTrainingConfig) -> Ids:
+        method, sizes = self.scenario.personal, self.data.num_examples
         steps = (
             count_local_steps(work, self.data)
             if method is None
-            else count_by_group(method.count_gradients, work, self.data.num_examples)
+            else count_by_group(method.count_gradients, work, sizes)
         )
-        if (factor := prod(hook.gradients_per_step for hook in self.client_hooks)) != 1:
-            steps = factor * steps
+        factor = prod(hook.gradients_per_step for hook in self.client_hooks)
+        return steps if factor == 1 else factor * steps
+
+    @cached_property
+    def partial_work(self) -> PartialWork | None:
+        """What local steps cost, if slow clients stop early."""
+        if self.scenario.devices is None or self.scenario.devices.late != "partial":
+            return None
+        work = self.local_training
+        one, two = (self._count_gradients(override_epochs_or_steps(work, None, steps)) for steps in (1, 2))
+        return PartialWork(count_local_steps(work, self.data), self._count_gradients(work), two - one)
+
+    def _create_participation_simulator(self) -> ParticipationSimulator:
         faults = self.scenario.faults
-        silent = None if faults is None else partial(faults.find_lost_replies, self.scenario.seed)
-        parts = self.process, self.clock, steps, self.message_account, silent
-        is_adaptive = get_adaptive_selector(self.scenario.effective_participation) is not None
-        return ParticipationSimulator(*parts, availability=self.availability, is_adaptive=is_adaptive)
+        return ParticipationSimulator(
+            self.process,
+            self.clock,
+            self._count_gradients(self.local_training),
+            self.message_account,
+            None if faults is None else partial(faults.find_lost_replies, self.scenario.seed),
+            availability=self.availability,
+            is_adaptive=get_adaptive_selector(self.scenario.participation) is not None,
+            partial_work=self.partial_work,
+        )
 
     @cached_property
     def aggregation_steps(self) -> tuple[AggregationStep, ...]:
@@ -608,9 +638,16 @@ class Experiment:
     def _create_strategy(self, environment: ParticipationSimulator) -> ServerStrategy:
         scenario, population, trainer = self.scenario, self.population, self.trainer
         config, nodes, participation = scenario.strategy, self.num_nodes, environment.get_participants
+        limit_steps = None if self.partial_work is None else environment.limit_steps
         if isinstance(config, StockFlowerStrategy):
             return FlowerBuiltinStrategy(
-                config, trainer.layout, participation, scenario.seed, self.lora_adapters, population.attackers
+                config,
+                trainer.layout,
+                participation,
+                scenario.seed,
+                self.lora_adapters,
+                population.attackers,
+                limit_steps,
             )
         create_strategy = partial(
             RuleStrategy,
@@ -622,6 +659,7 @@ class Experiment:
             layout=trainer.layout,
             steps=self.aggregation_steps,
             runner=self.server_model if self.rule_needs_model else None,
+            limit_steps=limit_steps,
             upload_shapes=self.hook_list.uploads,
             trains_offline=scenario.personal is not None and scenario.personal.trains_offline,
         )

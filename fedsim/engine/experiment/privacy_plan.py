@@ -21,6 +21,7 @@ from fedsim.participation.buffered.arrival_schedule import list_client_ids_of_jo
 from fedsim.participation.buffered.simulated_schedule import SimulatedAsyncSchedule
 from fedsim.participation.training_limits import ProcessWithTrainingLimits
 from fedsim.privacy.config import ClientSidePrivacy
+from fedsim.privacy.dp_sgd import DpSgd
 from fedsim.privacy.ledger import Mechanisms
 from fedsim.privacy.noise import MAX_NOISE
 from fedsim.privacy.pld import PldMechanisms
@@ -35,8 +36,10 @@ def apply_budget(experiment: Experiment) -> Experiment:
     if not isinstance(privacy, ClientSidePrivacy) or privacy.budget is None or privacy.delta is None:
         return experiment
     sizes = experiment.population.num_examples
+    most_steps = _bound_partial_steps(experiment)
     if privacy.noise == "auto":
         mechanisms, uses = privacy.describe_training(sizes, experiment.local_training)
+        uses = uses if most_steps is None else most_steps
         # A client that the schedule leaves out can afford one training, in case the run is extended.
         planned = np.maximum(_count_trainings(experiment, privacy.planned_rounds or scenario.rounds), 1)
         mechanisms = _as_first_planned(privacy.apply_accountant(mechanisms), experiment)
@@ -51,6 +54,7 @@ def apply_budget(experiment: Experiment) -> Experiment:
         experiment = replace(experiment, scenario=replace(scenario, privacy=privacy))
     assert privacy.budget is not None and privacy.delta is not None  # noqa: PT018
     mechanisms, uses = privacy.describe_noisy_training(sizes, experiment.local_training)
+    uses = uses if most_steps is None else most_steps
     planner = _as_first_planned(mechanisms, experiment)
     limits = planner.count_affordable(uses, privacy.budget, privacy.delta)
     if planner is not mechanisms:
@@ -68,6 +72,17 @@ def apply_budget(experiment: Experiment) -> Experiment:
         text = f"the listed arrivals make client {over[0]} train more often than it can afford ({limits[over[0]]})"
         raise ScenarioError(f"privacy.budget: {text}; raise the budget or the noise")
     return experiment
+
+
+def _bound_partial_steps(experiment: Experiment) -> Ids | None:
+    """Return the most steps of DP-SGD for which each client ever has time, or None if only its plan limits them."""
+    work, clock, server = experiment.partial_work, experiment.clock, experiment.scenario.buffered_server
+    if work is None or clock is None or clock.jitter or not isinstance(experiment.scenario.privacy, DpSgd):
+        return None
+    if server is not None and not server.simulates_update_arrival_times:
+        return None
+    # The sizes of messages can change during the run, so the bound leaves them out.
+    return np.maximum(work.fit_steps(clock, 1, np.arange(len(work.planned)), 0, 0), 1)
 
 
 def _as_first_planned(mechanisms: Mechanisms, experiment: Experiment) -> Mechanisms:
@@ -140,11 +155,11 @@ def _find_written_tensor(experiment: Experiment) -> str | None:
 
 
 def predict_privacy(experiment: Experiment) -> dict[str, Any] | None:
-    """Return the summary's `privacy` after all rounds. Under `central`, clients that fail or are late spend less."""
+    """Return the summary's `privacy` after all rounds. Clients that fail, are late or stop early may spend less."""
     ledger, rounds = experiment.privacy_ledger, experiment.scenario.rounds
     if ledger is None:
         return None
-    spending = ledger.start()
+    spending, most_steps = ledger.start(), _bound_partial_steps(experiment)
     for started in _iterate_started_clients(experiment, rounds):
-        spending = ledger.add_round(spending, started, started)
+        spending = ledger.add_round(spending, started, started, None if most_steps is None else most_steps[started])
     return ledger.summarize(spending, rounds)

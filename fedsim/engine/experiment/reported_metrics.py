@@ -26,6 +26,11 @@ def explain_missing_metric(experiment: Experiment, name: str) -> str | None:
     if metric.tagged != bool(tag):
         correct = f"{metric.name}.TAG" if metric.tagged else metric.name
         return f"{name} is never measured: the name is {correct}"
+    if "groups" in metric.when and (groups := experiment.scenario.groups):
+        if tag not in groups:
+            return f"{name} is never measured in this run: the groups are {', '.join(groups)}"
+        if name in additional:
+            return None
     missing_features = [FACTS[fact] for fact in metric.when if fact not in facts]
     reported = list_reported_metrics(facts, additional)
     if not metric.tagged:

@@ -29,6 +29,7 @@ class RunState(Generic[ProgressT]):
     early_stopping: Any = field(default=None, metadata={SAVED_AS: "watch"})
     privacy: Any = None
     pause: Any = None
+    group_counts: Any = None
 
 
 @dataclass

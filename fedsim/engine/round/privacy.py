@@ -51,7 +51,11 @@ class PrivacyAccount(RoundFeature):
 
     def after_step(self, record: RoundRecord) -> None:
         started = self.loop.list_started_clients(record.attendance, record.outcome)
-        self._keep(self.ledger.add_round(self._spending, started, record.outcome.cohort.clients))
+        scheduled, steps = record.attendance.scheduled, record.attendance.steps
+        # In asynchronous gossip, only some of the scheduled clients train.
+        if steps is not None and started is not scheduled:
+            steps = steps[scheduled.searchsorted(started)]
+        self._keep(self.ledger.add_round(self._spending, started, record.outcome.cohort.clients, steps))
 
     def describe_clients(self) -> dict[str, Any]:
         return {} if self._is_withheld else {"dp_epsilon": self.ledger.compute_epsilons(self._spending)}

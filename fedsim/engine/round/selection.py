@@ -87,7 +87,9 @@ class RunSelection(RoundFeature):
         if clock is None or clock.deadline_s is None:
             return clients
         sizes = self.environment.account.predict_bytes(round, clients)
-        seconds = clock.compute_completion_seconds(round, clients, self.environment.local_steps[clients], *sizes)
+        seconds = clock.compute_completion_seconds(
+            round, clients, self.environment.count_gradients(round, clients), *sizes
+        )
         return clients[seconds <= clock.deadline_s]
 
     def after_step(self, record: RoundRecord) -> None:

@@ -28,6 +28,7 @@ class TrainingJob(NamedTuple):
     repeat : the number of earlier jobs of this client from the same version. Each repeat gets its own random numbers.
     start_s, end_s : the simulated times at which the job starts, and at which it arrives or is abandoned.
     loss : the reason why the update never reaches the server, or "" if it arrives. This is not a training loss.
+    steps : with partial work, the local steps for which the client has time.
     """
 
     number: int
@@ -37,6 +38,7 @@ class TrainingJob(NamedTuple):
     start_s: float
     end_s: float
     loss: DropReason = ""
+    steps: int | None = None
 
 
 @dataclass(frozen=True)
@@ -70,7 +72,12 @@ class ServerStep:
     def cohort(self) -> Cohort:
         """The clients whose updates this server step aggregates, with the staleness of each update."""
         versions = np.array([job.version for job in self.buffer], np.int64)
-        return Cohort(self.number, list_client_ids_of_jobs(self.buffer), delays=self.number - 1 - versions)
+        return Cohort(
+            self.number,
+            list_client_ids_of_jobs(self.buffer),
+            delays=self.number - 1 - versions,
+            steps=list_steps_of_jobs(self.buffer),
+        )
 
 
 class UpdateArrivalSchedule(Protocol):
@@ -93,6 +100,11 @@ class UpdateArrivalSchedule(Protocol):
 def list_client_ids_of_jobs(jobs: tuple[TrainingJob, ...]) -> Ids:
     """Return an array with the client ID of each training job."""
     return np.array([job.client for job in jobs], np.int64)
+
+
+def list_steps_of_jobs(jobs: tuple[TrainingJob, ...]) -> Ids | None:
+    """Return the local steps of each job, or None without partial work."""
+    return np.array([job.steps for job in jobs], np.int64) if jobs and jobs[0].steps is not None else None
 
 
 def add_server_step_to_schedule_hash(running: ScheduleHash, step: ServerStep) -> None:

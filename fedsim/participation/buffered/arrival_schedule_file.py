@@ -7,6 +7,7 @@ first, ordered by server step.
 - `loss`: 0 for none, 1 for a crash, 2 for a lost message, and 3 for a missed deadline.
 - `step`: the server step before which the job ended, from 1; 0 if it is still running after the last step.
 - `used`: 1 if the update entered the buffer of that step, else 0.
+- `local_steps`: only with partial work, the steps that the client took.
 
 It also has `step_s`, the simulated time of each step, and the scalars `clients`, `hash` and `format`.
 """
@@ -30,12 +31,13 @@ from fedsim.participation.buffered.arrival_schedule import (
     TrainingJob,
     UpdateArrivalSchedule,
     hash_arrival_schedule,
+    list_steps_of_jobs,
 )
 from fedsim.participation.buffered.recorded_schedule import RecordedAsyncSchedule
 from fedsim.participation.schedules.file import write_npz_atomically
 
 ARRIVALS_FORMAT = VersionedFormat("schedule of arrivals")
-COLUMNS = (*TrainingJob._fields, "step", "used")
+COLUMNS = (*TrainingJob._fields[:-1], "step", "used")
 TIME_COLUMNS = ("start_s", "end_s", "step_s")
 
 
@@ -47,11 +49,13 @@ def write_arrival_schedule(path: str | Path, schedule: UpdateArrivalSchedule, ro
     rows.sort(key=lambda row: row[1])
     finished = {job.number for job, _, _ in rows}
     rows += [(job, 0, 0) for step in steps for job in step.dispatched if job.number not in finished]
-    table = [(*job[:-1], DROP_REASONS.index(job.loss), step, used) for job, step, used in rows]
+    table = [(*job[:-2], DROP_REASONS.index(job.loss), step, used) for job, step, used in rows]
     arrays: dict[str, Any] = {
         name: np.array([row[column] for row in table], np.float64 if name in TIME_COLUMNS else np.int64)
         for column, name in enumerate(COLUMNS)
     }
+    if (local_steps := list_steps_of_jobs(tuple(job for job, _, _ in rows))) is not None:
+        arrays["local_steps"] = local_steps
     digest = hash_arrival_schedule(RecordedAsyncSchedule(schedule.num_clients, steps, str(path)), rounds).hexdigest()
     arrays |= {"step_s": np.array([step.time_s for step in steps]), "clients": np.int64(schedule.num_clients)}
     write_npz_atomically(Path(path), arrays | {"hash": np.str_(digest), KEY: np.int64(ARRIVALS_FORMAT.version)})
@@ -88,7 +92,7 @@ def _build_server_steps(arrays: dict[str, npt.NDArray[Any]], num_clients: int) -
 
     Raise ValueError if the arrays are inconsistent.
     """
-    for name in (*COLUMNS, "step_s"):
+    for name in (*COLUMNS, "step_s", *arrays.keys() & {"local_steps"}):
         column = arrays[name]
         if column.ndim != 1 or column.dtype.kind != ("f" if name in TIME_COLUMNS else "i") or not (column >= 0).all():
             raise ValueError(
@@ -99,8 +103,9 @@ def _build_server_steps(arrays: dict[str, npt.NDArray[Any]], num_clients: int) -
     if len(np.unique(arrays["number"])) < len(arrays["number"]):
         raise ValueError("two training jobs in the file have the same job number")
     dispatched, arrived, dropped = ([list[TrainingJob]() for _ in times] for _ in range(3))
-    for *values, loss, step, used in zip(*(arrays[name].tolist() for name in COLUMNS), strict=True):
-        job = TrainingJob._make([*values, DROP_REASONS[min(loss, len(DROP_REASONS) - 1)]])
+    local_steps = arrays["local_steps"].tolist() if "local_steps" in arrays else [None] * len(arrays["number"])
+    for *values, loss, step, used, taken in zip(*(arrays[name].tolist() for name in COLUMNS), local_steps, strict=True):
+        job = TrainingJob._make([*values, DROP_REASONS[min(loss, len(DROP_REASONS) - 1)], taken])
         if job.client >= num_clients or step > len(times) or job.version >= (step or len(times)) or (used and loss):
             raise ValueError(f"job {job.number} (client {job.client}, version {job.version}, step {step}) is invalid")
         dispatched[job.version].append(job)

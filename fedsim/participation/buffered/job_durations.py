@@ -11,6 +11,7 @@ from fedsim.core.codec import VALUE_BYTES
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.message_account import MessageAccount, RoundMessages
+from fedsim.participation.partial_work import PartialWork
 
 JobSeconds = Callable[[int, int, bool], float]
 """A job's seconds without jitter, from its client, its model version and whether it is the client's first upload."""
@@ -58,10 +59,22 @@ class JobDurations:
         steps = self.local_steps[clients]
         if self.has_old_sizes:
             return self.clock.compute_completion_seconds(1, clients, steps, *self._estimate_old_sizes())
+        sizes = self._count_bytes(clients, version, downloads, is_first)
+        return self.clock.compute_completion_seconds(1, clients, steps, *sizes)
+
+    def shorten(self, work: PartialWork, client: int, version: int, is_first: bool, factor: float) -> tuple[int, float]:
+        """Return the steps and the seconds of a job that stops in time for the deadline. `factor` is its jitter."""
+        clients = np.array([client])
+        sizes = self._count_bytes(clients, version, self.account.look_up_downloads(version + 1), is_first)
+        steps = work.fit_steps(self.clock, 1, clients, *sizes, factor)
+        seconds = self.clock.compute_completion_seconds(1, clients, work.count_gradients(clients, steps), *sizes)
+        return steps.item(), seconds.item() * factor
+
+    def _count_bytes(self, clients: Ids, version: int, downloads: int | None, is_first: bool) -> tuple[Ids, Ids]:
         messages = self.messages if downloads is None else replace(self.messages, downloads=(downloads,))
         down = self.account.count_download_bytes(version + 1, clients, messages)
         up = self.account.count_upload_bytes(version + 1, clients, messages, is_first)
-        return self.clock.compute_completion_seconds(1, clients, steps, down, up)
+        return down, up
 
     def _estimate_old_sizes(self) -> tuple[int, float]:
         layout = self.account.layout

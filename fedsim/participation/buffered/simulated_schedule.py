@@ -14,7 +14,7 @@ The random numbers of a job (its client, its jitter and its fault) depend only o
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import count
@@ -59,6 +59,8 @@ class SimulatedAsyncSchedule:
     durations: JobSeconds
     faults: Faults | None = None
     limits: Ids | None = None
+    shorten: Callable[[int, int, bool, float], tuple[int, float]] | None = None
+    """With partial work, `JobDurations.shorten`."""
 
     @property
     def num_clients(self) -> int:
@@ -183,11 +185,18 @@ class _AsyncServerSimulation:
         if self._schedule.limits is not None and self._num_jobs[client] >= self._schedule.limits[client]:
             return  # It is never released, so it stays absent.
         self._num_jobs[client] += 1
-        seconds = self._schedule.durations(client, self._version, client not in self._has_uploaded) * factor
+        is_first = client not in self._has_uploaded
+        steps = None
+        if self._schedule.shorten is None:
+            seconds = self._schedule.durations(client, self._version, is_first) * factor
+        else:
+            steps, seconds = self._schedule.shorten(client, self._version, is_first, factor)
         deadline_s = self._schedule.clock.deadline_s
         if deadline_s is not None and seconds > deadline_s:
             seconds, loss = deadline_s, "deadline"
-        job = TrainingJob(number, client, self._version, self._repeats[client], self._now, self._now + seconds, loss)
+        job = TrainingJob(
+            number, client, self._version, self._repeats[client], self._now, self._now + seconds, loss, steps
+        )
         self._repeats[client] += 1
         self._free_slots -= 1
         self._dispatched.append(job)

@@ -13,6 +13,7 @@ from fedsim.participation.buffered.arrival_schedule import (
     add_server_step_to_schedule_hash,
     hash_arrival_schedule,
     list_client_ids_of_jobs,
+    list_steps_of_jobs,
 )
 from fedsim.participation.buffered.job_durations import predict_job_messages
 from fedsim.participation.clock import RoundArrivals
@@ -38,7 +39,8 @@ class AsyncParticipationSimulator(ParticipationSimulator):
         arrivals = RoundArrivals(
             step.cohort.clients, np.sort(late), late[:0], step.time_s - self.cursor.previous_step_time_s
         )
-        return RoundAttendance(round, np.sort(list_client_ids_of_jobs(step.dispatched)), arrivals)
+        jobs = tuple(sorted(step.dispatched, key=lambda job: job.client))
+        return RoundAttendance(round, list_client_ids_of_jobs(jobs), arrivals, steps=list_steps_of_jobs(jobs))
 
     def record_next_downloads(self, round: int) -> None:
         """Tell the schedule how much the jobs that start from the newest model download."""

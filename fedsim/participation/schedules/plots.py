@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import cycle, product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 BLUE, ORANGE, GREEN = "#0072B2", "#E69F00", "#009E73"
+GROUP_COLORS = (BLUE, ORANGE, GREEN, "#CC79A7", "#D55E00", "#56B4E9")
 PLOT_STYLE: dict[Any, Any] = STYLE | {"axes.titlepad": 10, "legend.fontsize": 9}
 NOTE_STYLE: dict[str, Any] = {"loc": "right", "fontsize": 8.5, "fontweight": "normal", "color": "#6A6A6A"}
 
@@ -51,7 +53,12 @@ def write_schedule_plots(
     if label_counts is not None and label_counts.shape[1] > 1:
         panels["labels"] = partial(draw_label_distribution, label_counts=label_counts, rates=rates)
     layout = [["presence", "cohorts"], ["gaps", "labels" if "labels" in panels else "gaps"]]
-    return save_plots_and_overview_grid(folder, title, panels, layout, height=7.6, width_ratios=[1.1, 1.0])
+    if summary.groups:
+        panels["groups"] = partial(draw_group_participation, summary=summary)
+        layout.append(["groups", "groups"])
+    return save_plots_and_overview_grid(
+        folder, title, panels, layout, height=3.8 * len(layout), width_ratios=[1.1, 1.0]
+    )
 
 
 def save_plots_and_overview_grid(
@@ -109,10 +116,37 @@ def draw_participation_heat_map(axes: Axes, summary: ScheduleSummary) -> None:
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     axes.yaxis.set_major_locator(MaxNLocator(integer=True))
     axes.yaxis.set_major_formatter(lambda value, _: f"{value:,.0f}")
+    if summary.groups:
+        _mark_groups(axes, summary)
     if not exact:
         bar = axes.figure.colorbar(image, ax=axes, pad=0.02, fraction=0.05)
         bar.outline.set_visible(False)
         axes.set_title(_describe_heat_map_cell_size(summary), **NOTE_STYLE)
+
+
+def _mark_groups(axes: Axes, summary: ScheduleSummary) -> None:
+    sizes = np.array([size for size, _ in summary.groups.values()])
+    ends = np.cumsum(sizes) - 0.5
+    for end in ends[:-1]:
+        axes.axhline(end, color=ORANGE, lw=1.4)
+    # Move the labels of small groups apart.
+    spacing = summary.num_clients * min(0.07, 1 / len(sizes)) * np.arange(len(sizes))
+    middles = np.minimum(np.maximum.accumulate(ends - sizes / 2 - spacing), ends[-1] - spacing[-1]) + spacing
+    axes.set_yticks(middles, [f"{name} ({size:,})" for name, (size, _) in summary.groups.items()])
+    axes.tick_params(axis="y", length=0)
+    axes.set_ylabel("")
+
+
+def draw_group_participation(axes: Axes, summary: ScheduleSummary) -> None:
+    """Draw the share of each named group that takes part in each round."""
+    lines = []
+    for (size, counts), (style, color) in zip(summary.groups.values(), cycle(product(("-", "--", ":"), GROUP_COLORS))):
+        rounds, _, _, shares = _downsample_per_round_values(counts / size)
+        lines += axes.plot(rounds, shares, color=color, ls=style, lw=1.4, drawstyle="steps-mid")
+    axes.set(xlabel="round", ylabel="share of the group", title="Participation by group")
+    axes.set(xlim=(1, max(summary.rounds, 2)), ylim=(0, 1.2), yticks=np.linspace(0, 1, 5))
+    axes.legend(lines, list(summary.groups), loc="upper right", ncols=6, borderaxespad=0.1)
+    add_horizontal_grid(axes)
 
 
 def _describe_heat_map_cell_size(summary: ScheduleSummary) -> str:

@@ -44,6 +44,11 @@ def schedule_statistics_to_dict(
         "gap_95": _compute_participation_gap_quantile(summary, 0.95),
         "gap_max": int(gap_lengths[-1]) if gap_lengths.size else None,
     }
+    if summary.groups:
+        numbers["groups"] = {
+            name: {"clients": size, "participation": float(counts.mean()) / size}
+            for name, (size, counts) in summary.groups.items()
+        }
     if label_counts is not None and rates is not None and label_counts.shape[1] > 1:
         numbers["label_correlation"] = [
             _replace_nan_with_none(float(value)) for value in correlate_labels_with_participation(rates, label_counts)
@@ -78,6 +83,10 @@ def build_schedule_statistics_table(numbers: dict[str, Any]) -> list[tuple[str, 
         ("rounds away in a row", "", _format_number(numbers["run_away_mean"])),
         ("gap between participations", "", gaps),
     ]
+    for name, group in numbers.get("groups", {}).items():
+        table.append(
+            (f"group {name}", "", f"{_format_percent(group['participation'])} of {group['clients']:,} clients")
+        )
     correlations = [(abs(v), k, v) for k, v in enumerate(numbers.get("label_correlation", [])) if v is not None]
     if correlations:
         _, label, value = max(correlations)

@@ -5,7 +5,8 @@ Memory grows with clients plus rounds, and the work per round grows with the num
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 
 import numpy as np
 import numpy.typing as npt
@@ -13,6 +14,7 @@ import numpy.typing as npt
 from fedsim.core import ParticipationProcess
 from fedsim.core.contracts import Vector
 from fedsim.participation.client_selection import ClientSamplingProcess
+from fedsim.participation.membership import Membership
 from fedsim.participation.processes.bernoulli import BernoulliProcess
 from fedsim.participation.processes.full import FullParticipationProcess
 from fedsim.participation.processes.markov import MarkovProcess
@@ -40,6 +42,7 @@ class ScheduleSummary:
         240 bands of consecutive clients and 480 columns of consecutive rounds.
     probabilities : (N,) the probabilities that the process reports, or None.
     empty_round_probability : P(empty round), if clients are independent or the cohort size is fixed; otherwise None.
+    groups : for each named group, its size and its participants (R,) in each round. The heat map is then sorted by group.
     """
 
     cohort_sizes: Counts
@@ -53,6 +56,7 @@ class ScheduleSummary:
     heat_map: Vector
     probabilities: Vector | None
     empty_round_probability: float | None
+    groups: Mapping[str, tuple[int, Counts]] = field(default_factory=dict)
 
     @property
     def num_clients(self) -> int:
@@ -85,7 +89,9 @@ class ScheduleSummary:
         return away / self.num_returns if self.num_returns else float("nan")
 
 
-def summarize_participation_process(process: ParticipationProcess, rounds: int) -> ScheduleSummary:
+def summarize_participation_process(
+    process: ParticipationProcess, rounds: int, names: Sequence[str] = (), membership: Membership | None = None
+) -> ScheduleSummary:
     """Run a participation process through rounds 1..`rounds` and return its statistics."""
     clients = process.num_clients
     bands, columns = min(clients, MAX_HEAT_MAP_ROWS), min(rounds, MAX_HEAT_MAP_COLUMNS)
@@ -93,6 +99,10 @@ def summarize_participation_process(process: ParticipationProcess, rounds: int) 
     mean_age, gaps = np.zeros(rounds), np.zeros(rounds + 1, np.int64)
     taken, last = np.zeros(clients, np.int32), np.zeros(clients, np.int32)
     presence = np.zeros((bands, columns))
+    membership = membership or Membership((0, clients))
+    group_sizes = np.diff(membership.boundaries).tolist()
+    by_group = np.zeros((len(group_sizes), rounds), np.int64)
+    places = None if membership.order is None else np.argsort(membership.order)
     stayed, sum_last, oldest, oldest_left = 0, 0, 0, clients
     for round in range(1, rounds + 1):
         cohort = process.cohort(round)
@@ -112,10 +122,13 @@ def summarize_participation_process(process: ParticipationProcess, rounds: int) 
         sizes[round - 1] = len(cohort)
         mean_age[round - 1] = round - sum_last / clients
         worst[round - 1] = round - oldest
-        presence[:, (round - 1) * columns // rounds] += np.bincount(cohort * bands // clients, minlength=bands)
+        by_group[:, round - 1] = membership.count_members(cohort)
+        rows = cohort if places is None else places[cohort]
+        presence[:, (round - 1) * columns // rounds] += np.bincount(rows * bands // clients, minlength=bands)
     presence /= np.outer(_compute_bin_sizes(clients, bands), _compute_bin_sizes(rounds, columns))
     return ScheduleSummary(
         cohort_sizes=sizes,
+        groups={name: (group_sizes[k], by_group[k]) for k, name in enumerate(names)},
         participation_counts=taken,
         gap_histogram=gaps,
         mean_age=mean_age,

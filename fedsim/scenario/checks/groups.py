@@ -37,3 +37,10 @@ def check_group_lengths(
         if correction is not None:
             problems += correction.find_problems_in(CorrectionContext(strategy, own, participation, memory))
         yield from ((("groups", name, *key.split(".")), message) for key, message in problems if key in _LENGTH_KEYS)
+
+
+@register_check("devices.late")
+def check_steps_can_stop_early(client: LocalTrainingConfig) -> ProblemIterator:
+    """Reject partial work if fedsim does not hand out the batches."""
+    if client.app is not None:
+        yield ("devices", "late"), "a Flower app chooses its own number of steps, so it cannot stop early; use `drop`"

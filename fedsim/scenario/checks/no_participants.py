@@ -41,6 +41,8 @@ def _explain_missed_deadline(
         # An epoch has at least one step.
         steps = np.array([group.length[0] or group.length[1] or local_steps for group in groups.values()])
         steps = steps[membership.labels]
+    if devices.late == "partial":
+        steps = np.ones_like(steps)
     seconds = steps / clock.steps_per_s
     fastest = seconds.argmin()
     if seconds[fastest] <= devices.deadline_s:
