@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import fsum
 from typing import Annotated
@@ -12,7 +12,7 @@ import numpy as np
 from annotated_types import Ge, Gt, Le, MinLen
 
 from fedsim.core import EnvironmentInfo
-from fedsim.core.client_names import UNKNOWN, ClientIds, ClientMatch, ClientNames
+from fedsim.core.client_names import UNKNOWN, ClientIds, ClientMatch
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 
@@ -84,7 +84,7 @@ class GroupEnvironment(EnvironmentInfo):
         """Return the environment of some of `outer`'s clients."""
         counts, names = outer.label_counts, outer.client_names
         if names.names is not None:
-            names = ClientNames(tuple(names.names[client] for client in members.tolist()))
+            names = replace(names, names=tuple(names.names[client] for client in members.tolist()))
         return cls(
             seed,
             len(members),

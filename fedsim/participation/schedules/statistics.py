@@ -42,7 +42,7 @@ class ScheduleSummary:
         240 bands of consecutive clients and 480 columns of consecutive rounds.
     probabilities : (N,) the probabilities that the process reports, or None.
     empty_round_probability : P(empty round), if clients are independent or the cohort size is fixed; otherwise None.
-    groups : for each named group, its size and its participants (R,) in each round. The heat map is then sorted by group.
+    groups : for each named group, its size and its participants (R,) in each round. They sort the heat map.
     """
 
     cohort_sizes: Counts
