@@ -166,7 +166,7 @@ def _create_console() -> Console:
 def compare(
     source: str | os.PathLike[str] | Mapping[str, Any] | Scenario,
     strategies: str | Mapping[str, Any] | Rule | Iterable[str | Mapping[str, Any] | Rule] | None = None,
-    seeds: SupportsIndex | Iterable[SupportsIndex] = 5,
+    seeds: SupportsIndex | Iterable[SupportsIndex] | None = None,
     *,
     baseline: str | None = None,
     target: str | None = None,
@@ -189,7 +189,7 @@ def compare(
 def compare(
     source: str | os.PathLike[str] | Mapping[str, Any] | Scenario,
     strategies: str | Mapping[str, Any] | Rule | Iterable[str | Mapping[str, Any] | Rule] | None = None,
-    seeds: SupportsIndex | Iterable[SupportsIndex] = 5,
+    seeds: SupportsIndex | Iterable[SupportsIndex] | None = None,
     *,
     across: Mapping[str, Any],
     **options: Any,
@@ -199,7 +199,7 @@ def compare(
 def compare(
     source: str | os.PathLike[str] | Mapping[str, Any] | Scenario,
     strategies: str | Mapping[str, Any] | Rule | Iterable[str | Mapping[str, Any] | Rule] | None = None,
-    seeds: SupportsIndex | Iterable[SupportsIndex] = 5,
+    seeds: SupportsIndex | Iterable[SupportsIndex] | None = None,
     *,
     baseline: str | None = None,
     target: str | None = None,
@@ -223,7 +223,8 @@ def compare(
     strategies : one or several strategies, each as text ("fedstale:beta=0.3"), a mapping ({"name": "fedstale", "beta":
         0.3}) or a rule (FedStale(beta=0.3)). A mapping can also be a variant, which changes other keys: {"name":
         "slow", "client": {"lr": 0.01}}. The default is the scenario's `compare:` list.
-    seeds : a number of seeds, starting at the scenario's seed, or the seeds themselves.
+    seeds : a number of seeds, starting at the scenario's seed, or the seeds themselves. The default is the scenario's
+        `seeds`, or 5.
     baseline : the strategy that the others are compared with. The default is the first.
     target : a goal such as "test_accuracy=0.9". The comparison reports the rounds needed to reach it.
     last : final values are averaged over this many evaluations.
@@ -263,6 +264,7 @@ def compare(
     from fedsim.study.compare import parse_target_metric_value
     from fedsim.study.personalization_variants import add_personalization_variants
     from fedsim.study.search.tuning_options import read_tuning_request
+    from fedsim.study.seeds import choose_seeds
     from fedsim.study.strategy_lists import load_scenario_with_strategies
 
     variants = strategies
@@ -275,7 +277,7 @@ def compare(
     scenario = load_scenario_with_strategies(source, variants, changes)
     return run_all(
         scenario,
-        seeds=seeds,
+        seeds=choose_seeds(scenario, seeds),
         out=None if out is None else os.fspath(out),
         baseline=baseline,
         target=None if target is None else parse_target_metric_value(target),

@@ -34,6 +34,10 @@ OverwriteRunOption = Annotated[bool, typer.Option("--overwrite", help="Replace a
 SeedsOption = Annotated[
     str, typer.Option(metavar="N|LIST", help="A number of seeds, starting at the scenario's seed, or a list: 1,4,7.")
 ]
+ComparedSeedsOption = Annotated[
+    str | None,
+    typer.Option(metavar="N|LIST", help="A number of seeds, or a list: 1,4,7. Default: the scenario's `seeds`, or 5."),
+]
 ParallelOption = Annotated[
     int | None, typer.Option(min=1, metavar="K", help="The number of worker processes. Default: one per core.")
 ]

@@ -10,6 +10,7 @@ from fedsim.core import Problem
 from fedsim.scenario.yaml_tree import SourceLocation
 
 KeyPath = tuple[str, ...]
+Fate = Literal["replaced", "dropped", "kept", "overruled"]
 
 
 @dataclass(frozen=True)
@@ -24,7 +25,7 @@ class Change:
     path: KeyPath
     value: str
     location: SourceLocation
-    fate: Literal["replaced", "dropped", "kept", "overruled"]
+    fate: Fate
     cause: str
     cause_location: SourceLocation
     expected: bool

@@ -1,4 +1,4 @@
-"""Load a scenario: merge its file, its base file and its overrides, validate the result and report all errors."""
+"""Load a scenario: merge its file, its base files and its overrides, validate the result and report all errors."""
 
 from __future__ import annotations
 
@@ -24,20 +24,26 @@ from fedsim.plugins.reference import (
     build_plugin_ref_from_object,
 )
 from fedsim.scenario.across import Choice, parse_axes
+from fedsim.scenario.changes import record_removal
 from fedsim.scenario.checks import compare_entries, search_space
 from fedsim.scenario.checks.consistency import check_sections_are_compatible
 from fedsim.scenario.config_types import get_config_keys, map_option_names_to_dotted_keys
 from fedsim.scenario.error_messages import did_you_mean, escape_control_characters, format_value
+from fedsim.scenario.history import KeyPath
+from fedsim.scenario.path_variables import (
+    expand_paths,
+    get_folder_for_relative_paths,
+)
 from fedsim.scenario.raw_scenario import (
     Overrides,
     RawScenario,
     apply_overrides,
     build_error_at_location,
-    get_folder_for_relative_paths,
     get_original_yaml_with_overrides,
     read_scenario,
     read_scenario_from_mapping,
 )
+from fedsim.scenario.references import list_intact_references, resolve_references
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario, ScenarioOrigin, Setting, Variant
 from fedsim.scenario.sections import MultiprocessEngine, RayEngine, get_requested_device
 from fedsim.scenario.validation import INVALID, ValidationContext, validate_section_keys
@@ -116,6 +122,13 @@ def from_dict(mapping: Mapping[str, Any], overrides: Overrides = (), *, folder: 
     return _validate_scenario(_resolve_python_object_references(read_scenario_from_mapping(mapping, overrides, folder)))
 
 
+def rebuild(mapping: Mapping[str, Any], folder: str, references: Mapping[KeyPath, KeyPath]) -> Scenario:
+    """Build a scenario from the mapping of a loaded one. Only the given references are resolved again."""
+    return _validate_scenario(
+        _resolve_python_object_references(read_scenario_from_mapping(mapping, (), folder, references))
+    )
+
+
 def override(scenario: Scenario, overrides: Overrides) -> Scenario:
     """Return a copy of a scenario with some values replaced.
 
@@ -182,10 +195,8 @@ def apply_quick_overrides(scenario: Scenario) -> Scenario:
     """
     assert scenario.origin is not None, "a card always has an origin"
     origin = scenario.origin
-    raw, quick_node = (
-        RawScenario(origin.file, origin.folder, origin.tree),
-        find_yaml_node_at_path(origin.tree, ("card", "quick")),
-    )
+    raw = get_original_yaml_with_overrides(origin, ())
+    quick_node = find_yaml_node_at_path(origin.tree, ("card", "quick"))
     if scenario.card is None or not isinstance(quick_node, MappingNode):
         return scenario if scenario.card is None else override(scenario, list(scenario.card.quick.items()))
     return _validate_scenario(apply_overrides(raw, [(key, entry.node) for key, entry in quick_node.entries.items()]))
@@ -278,9 +289,8 @@ def _reload_scenario_with_overrides(scenario: Scenario, overrides: Overrides) ->
         and _validate_scenario(get_original_yaml_with_overrides(scenario.origin, ())) == scenario
     ):
         return get_original_yaml_with_overrides(scenario.origin, overrides)
-    return read_scenario_from_mapping(
-        {key: getattr(scenario, key) for key in get_config_keys(Scenario)}, overrides, scenario.folder
-    )
+    sections = {key: getattr(scenario, key) for key in get_config_keys(Scenario)}
+    return read_scenario_from_mapping(sections, overrides, scenario.folder, list_intact_references(scenario))
 
 
 def _validate_scenario(raw: RawScenario) -> Scenario:
@@ -289,13 +299,17 @@ def _validate_scenario(raw: RawScenario) -> Scenario:
         return _validate_sections(raw, raw)
     except ScenarioError as error:
         section = raw.tree and find_yaml_node_at_path(raw.tree, ("across",))
-        if not isinstance(section, MappingNode) or not any("is missing" in p.message for p in error.problems):
+        if not isinstance(section, MappingNode) or not any(map(_reports_missing_key, error.problems)):
             raise
         report = ValidationContext()
         axes = parse_axes(section, get_config_keys(Scenario), report)
         if report.problems:
             raise
     return _validate_sections(_apply_choices(raw, [choices[0] for choices in axes.values()]), raw)
+
+
+def _reports_missing_key(problem: Problem) -> bool:
+    return "is missing" in problem.message or "refers to a key" in problem.message
 
 
 def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
@@ -307,7 +321,7 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
         map_option_names_to_dotted_keys(Scenario),
         get_folder_for_relative_paths(raw.tree, raw.folder),
     )
-    full_tree = raw.tree
+    full_tree, unset_variables = expand_paths(raw.tree, raw.folder)
     # These sections override the others, so shorthands such as `strategy: fedavg` must be expanded first.
     if {"compare", "across", "sweep"} & full_tree.entries.keys():
         full_tree = expand_scenario_shorthands(full_tree, Scenario, report.folder)
@@ -320,7 +334,8 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
         tree, labels = compare_entries.expand_compare_entries(full_tree, known, report)
         tree, raw_variants, report.compare_indices = compare_entries.extract_compare_variants(tree, known, report)
     tree, search = search_space.extract_hyperparameter_search(tree, report) if "sweep" in tree.entries else (tree, None)
-    values, _ = validate_section_keys(tree, known, (), root_location, report, complete=raw.complete)
+    resolved, history = resolve_references(tree, written.history, report)
+    values, _ = validate_section_keys(resolved, known, (), root_location, report, complete=raw.complete)
     valid = {key: value for key, value in values.items() if value is not INVALID}
     if raw.complete:
         for name, spec in known.items():
@@ -330,6 +345,8 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
     for path, message in check_sections_are_compatible(valid):
         if not is_loading_saved_scenario():
             report.add_problem(find_yaml_node_or_ancestor(tree, path).location, path, message)
+    if isinstance(seeds := valid.get("seeds"), tuple) and len(set(seeds)) < len(seeds):
+        report.add_problem(tree.entries["seeds"].node.location, ("seeds",), "lists a seed twice; remove the duplicate")
     for path, message in _find_sweep_problems(valid.get("sweep") or {}, search):
         report.add_problem(find_yaml_node_or_ancestor(full_tree, path).location, path, message)
     across = find_yaml_node_at_path(full_tree, ("across",))
@@ -341,9 +358,9 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
             built_variants = _build_compare_scenarios(replace(raw, problems=()), tree, str(valid["name"]), raw_variants)
         except ScenarioError as error:
             report.problems.extend(error.problems)
-    problems = _sort_errors_by_location(report.problems, raw.file)
-    if problems:
-        raise ScenarioError(problems)
+    if report.problems:
+        # An unset variable is the likely reason why a file is missing.
+        raise ScenarioError(_sort_errors_by_location([*report.problems, *unset_variables], raw.file))
     if search is not None:
         _check_hyperparameter_bounds(raw, tree, search)
         valid["sweep"] = None  # Its lists are now part of the search space.
@@ -358,7 +375,8 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
         variants=tuple(built_variants),
         search=search,
         labels=labels,
-        settings=_build_settings(raw, full_tree, axes) if axes and not is_loading_saved_scenario() else (),
+        settings=_build_settings(written, full_tree, axes) if axes and not is_loading_saved_scenario() else (),
+        history=replace(history, unset_variables=unset_variables),
     )
     return _fill_node_and_host_counts(Scenario(**valid, origin=origin))
 
@@ -398,9 +416,12 @@ def _build_compare_scenarios(
     for variant in raw_variants:
         base, overrides = compare_entries.remove_dropped_keys(tree, variant)
         base = compare_entries.remove_scenario_sections(base, *STUDY_SECTIONS)
-        values = [*overrides.items(), ("name", compare_entries.build_run_name(name, variant))]
+        run_name = MappingEntry(variant.location, compare_entries.build_run_name(name, variant))
+        base = MappingNode({**base.entries, "name": run_name}, base.location)
+        removed = {key: node for key, node in variant.overrides.items() if key not in overrides}
+        start = replace(raw, tree=base, history=record_removal(raw.history, tree, removed))
         try:
-            scenario = _validate_scenario(apply_overrides(replace(raw, tree=base), values))
+            scenario = _validate_scenario(apply_overrides(start, [*overrides.items()]))
         except ScenarioError as error:
             problems.update(
                 dict.fromkeys(replace(p, key=variant.prefix_key_with_entry_path(p.key)) for p in error.problems)
@@ -486,13 +507,13 @@ def _find_duplicate_value_indices(values: Sequence[Any]) -> Iterator[int]:
 def _sort_errors_by_location(problems: Sequence[Problem], file: str) -> list[Problem]:
     """Remove duplicate validation errors of a scenario, and sort the rest by file and line.
 
-    Errors in the scenario file come first, then those in the file that it extends, and then those in overrides.
+    Errors in the scenario file come first, then those in the files that it extends, and then those in overrides.
     """
 
     def rank(problem: Problem) -> int:
         return 2 if problem.column == 0 else 0 if problem.file == file else 1
 
-    ordered = sorted(dict.fromkeys(problems), key=lambda p: (rank(p), p.line, p.column))
+    ordered = sorted(dict.fromkeys(problems), key=lambda p: (rank(p), p.file if rank(p) == 1 else "", p.line, p.column))
     return [
         replace(p, key=escape_control_characters(p.key[:MAX_KEY_LENGTH]), message=escape_control_characters(p.message))
         for p in ordered

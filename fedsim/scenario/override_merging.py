@@ -1,14 +1,28 @@
-"""Merge parsed scenarios: a file overrides its base file, and `--set` options and sweep values override both."""
+"""The rule by which a later value overrides an earlier one: in `extends`, `--set`, `across`, `sweep` and entries.
+
+- Mappings merge key by key, and keep the order of their keys. Any other value is replaced.
+- A new `kind` or `name` keeps the options that the new choice shares with the old one.
+- An override, unlike a file, replaces the whole section if its value names the choice: `strategy={name: mifa}`.
+
+`changes.py` records what is lost on the way, and `lost_values.py` reports it.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
+from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.reference import PythonObjectInScenario
 from fedsim.scenario.config_types import get_config_keys, get_option_type, get_values_allowed_by_annotation
 from fedsim.scenario.error_messages import format_value
-from fedsim.scenario.validation import ValidationContext
+from fedsim.scenario.scenario import Scenario
+from fedsim.scenario.tree_walking import (
+    get_type_at_dotted_key,
+    replace_at_path,
+)
+from fedsim.scenario.validation import ValidationContext, validate_yaml_node
 from fedsim.scenario.yaml_tree import (
     ListNode,
     MappingEntry,
@@ -19,8 +33,26 @@ from fedsim.scenario.yaml_tree import (
     expand_shorthand_to_mapping,
     find_yaml_node_at_path,
     normalize_key_spelling,
+    parse_reference,
     yaml_node_to_python_value,
 )
+
+REFERENCE_KEY = "${}"
+"""Holds the reference of a section in which an override changes single keys. They merge once it is resolved."""
+
+
+def override_tree(tree: MappingNode, values: Sequence[tuple[str, Node]], report: ValidationContext) -> MappingNode:
+    """Apply (dotted key, value) overrides to a parsed scenario."""
+    merged: Node = tree
+    for part in group_overrides_by_key_depth(values):
+        overrides = build_tree_from_dotted_keys(part, merged, report)
+        for dotted, node in part:
+            get_type = partial(get_type_at_dotted_key, merged, report.folder)
+            for key in find_keys_selecting_config_class(dotted, node, get_type):
+                merged = replace_at_path(merged, key.split("."), None)
+        merged = merge_yaml_trees(merged, overrides, Scenario, report)
+    assert isinstance(merged, MappingNode)
+    return merged
 
 
 def merge_yaml_trees(
@@ -43,6 +75,8 @@ def merge_yaml_trees(
         and all(k.isdecimal() for k in override.entries)
     ):
         return _override_list_items_by_index(base, override, annotation, report, path)
+    if parse_reference(base) and isinstance(override, MappingNode):
+        base = MappingNode({REFERENCE_KEY: MappingEntry(base.location, base)}, base.location)
     allowed = get_values_allowed_by_annotation(annotation)
     base = expand_shorthand_to_mapping(base, allowed)
     if not (isinstance(override, ScalarNode) and isinstance(override.value, PythonObjectInScenario)):
@@ -74,7 +108,7 @@ def merge_yaml_trees(
 
 def _override_changes_config_class(base: MappingNode, override: MappingNode, annotation: Any) -> bool:
     allowed = get_values_allowed_by_annotation(annotation)
-    if allowed.tag_key is None or allowed.tag_key not in override.entries:
+    if allowed.tag_key is None or allowed.tag_key not in override.entries or REFERENCE_KEY in base.entries:
         return False
     before = (
         yaml_node_to_python_value(base.entries[allowed.tag_key].node)
@@ -107,7 +141,44 @@ def _keep_options_valid_for_new_kind(
         for name in before
         if name != allowed.tag_key and name in after and before[name].annotation == after[name].annotation
     )
-    return {name: base.entries[name] for name in shared if name in base.entries}
+    kept = {name: base.entries[name] for name in shared if name in base.entries}
+    # Only its data show whether a plugin can be partitioned.
+    if allowed.tag_key == "dataset" and not issubclass(new, PluginConfig):
+        is_pooled = "partition" in after and after["partition"].default is not None
+        return _keep_split(base, override, kept, annotation, folder, is_pooled=is_pooled)
+    return kept
+
+
+def _keep_split(
+    base: MappingNode,
+    override: MappingNode,
+    kept: dict[str, MappingEntry],
+    annotation: Any,
+    folder: str,
+    *,
+    is_pooled: bool,
+) -> dict[str, MappingEntry]:
+    """Add `partition` if the new dataset accepts it, and `clients` if it needs them.
+
+    These keys mean the same in all datasets, but their types are wider where the data can have clients of their own.
+    """
+
+    def count_problems(entries: dict[str, MappingEntry]) -> int:
+        report = ValidationContext(folder=folder)
+        tagged = MappingNode({**entries, "dataset": override.entries["dataset"]}, base.location)
+        validate_yaml_node(
+            merge_yaml_trees(tagged, override, annotation, report), annotation, (), base.location, report
+        )
+        # A reference is not resolved yet.
+        return sum("${" not in problem.message for problem in report.problems)
+
+    choices: list[tuple[str, ...]] = [(), ("clients",)]
+    # A partition that the override names starts afresh.
+    own = override.entries.get("partition")
+    if is_pooled and (own is None or (isinstance(own.node, MappingNode) and "kind" not in own.node.entries)):
+        choices = [("partition",), ("partition", "clients"), *choices]
+    candidates = [kept | {name: base.entries[name] for name in names if name in base.entries} for names in choices]
+    return kept if all(len(entries) == len(kept) for entries in candidates) else min(candidates, key=count_problems)
 
 
 def _override_list_items_by_index(
@@ -144,7 +215,7 @@ def drop_superseded_overrides(values: Sequence[tuple[str, Node]]) -> list[tuple[
     def supersedes(value: tuple[str, Node], dotted: str) -> bool:
         parent, node = value
         is_null = isinstance(node, ScalarNode) and node.value is None
-        subpath = split_dotted_key(dotted)[len(split_dotted_key(parent)) :]
+        subpath = _match_keys(dotted.removeprefix(f"{parent}.").split("."), node)
         return dotted.startswith(f"{parent}.") and (is_null or find_yaml_node_at_path(node, subpath) is not None)
 
     return [
@@ -170,31 +241,16 @@ def find_keys_selecting_config_class(dotted: str, node: Node, get_type: Callable
             yield from find_keys_selecting_config_class(f"{dotted}.{name}", entry.node, get_type)
 
 
-def set_null_at_key_path(node: Node, path: Sequence[str]) -> Node:
-    """Return a copy of a parsed YAML tree with the value at `path` set to null, if that value exists."""
-    if not path:
-        return ScalarNode(None, node.location)
-    name, *rest = path
-    if isinstance(node, MappingNode) and name in node.entries:
-        entry = node.entries[name]
-        return MappingNode(
-            {**node.entries, name: MappingEntry(entry.key_location, set_null_at_key_path(entry.node, rest))},
-            node.location,
-        )
-    if isinstance(node, ListNode) and name.isdecimal() and int(name) < len(node.items):
-        items = [set_null_at_key_path(item, rest) if k == int(name) else item for k, item in enumerate(node.items)]
-        return ListNode(tuple(items), node.location)
-    return node
-
-
-def build_tree_from_dotted_keys(values: Sequence[tuple[str, Node]], report: ValidationContext) -> MappingNode:
+def build_tree_from_dotted_keys(
+    values: Sequence[tuple[str, Node]], tree: Node, report: ValidationContext
+) -> MappingNode:
     """Build a nested YAML mapping from scenario overrides: a.b=1, a.c=2 -> {a: {b: 1, c: 2}}.
 
     For a repeated key, the last value wins.
     """
     root: dict[str, Any] = {}
     for dotted, node in values:
-        names = split_dotted_key(dotted)
+        names = split_dotted_key(dotted, node, tree)
         if not all(name.strip() for name in names):
             report.add_problem(
                 node.location, (), f"{format_value(dotted)} is not a valid key; write it like strategy.beta"
@@ -207,19 +263,43 @@ def build_tree_from_dotted_keys(values: Sequence[tuple[str, Node]], report: Vali
     return _nested_dict_to_yaml_node(root)
 
 
-def split_dotted_key(dotted: str) -> list[str]:
-    """Split a dotted scenario key, such as `client.lr`, into its parts.
+def split_dotted_key(dotted: str, value: Node, tree: Node) -> list[str]:
+    """Split the key of an override into the path of its value in `tree`. The keys of a study contain dots themselves.
 
-    The keys under `sweep:` contain dots themselves and are not split.
-
-    >>> split_dotted_key("client.lr"), split_dotted_key("sweep.client.lr"), split_dotted_key("sweep.client.lr.0")
-    (['client', 'lr'], ['sweep', 'client.lr'], ['sweep', 'client.lr', '0'])
+    >>> empty = ListNode((), SourceLocation(""))
+    >>> [split_dotted_key(key, empty, empty) for key in ("client.lr", "sweep.client.lr.0", "tune.grid.client.lr")]
+    [['client', 'lr'], ['sweep', 'client.lr', '0'], ['tune', 'grid', 'client.lr']]
     """
-    first, *rest = dotted.split(".")
-    if first != "sweep" or len(rest) < 2:
-        return [first, *rest]
-    index = [rest.pop()] if rest[-1].isdecimal() else []
-    return [first, ".".join(rest), *index]
+    names = _match_keys(dotted.split("."), tree)
+    match names:
+        case ["sweep", _, _, *_]:
+            depth = 1
+        case ["across", first, _, *_] if first.partition(".")[0] in get_config_keys(Scenario):
+            depth = 1
+        case ["tune", "grid", _, _, *_]:
+            depth = 2
+        case ["tune", "entries", _, _, _, *_]:
+            depth = 3
+        case _:
+            return names
+    axis = find_yaml_node_at_path(tree, names[: depth + 1])
+    if isinstance(axis, MappingNode) or (axis is not None and names[depth + 1].isdecimal()):
+        return names
+    # Anything but a list of values belongs to a named group of keys.
+    if names[0] == "across" and not isinstance(value, ListNode):
+        return names
+    index = [names.pop()] if names[-1].isdecimal() else []
+    return [*names[:depth], ".".join(names[depth:]), *index]
+
+
+def _match_keys(names: list[str], node: Node | None) -> list[str]:
+    """Join the names that form one existing key, such as `client.lr` in an entry of `compare:`."""
+    if not names or node is None:
+        return names
+    keys = node.entries if isinstance(node, MappingNode) else {}
+    length = next((n for n in range(len(names), 1, -1) if ".".join(names[:n]) in keys), 1)
+    first = ".".join(names[:length])
+    return [first, *_match_keys(names[length:], find_yaml_node_at_path(node, [first]))]
 
 
 def _nested_dict_to_yaml_node(level: dict[str, Any]) -> MappingNode:

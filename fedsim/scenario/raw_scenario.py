@@ -1,4 +1,4 @@
-"""Read a scenario's file, its base file and its overrides into one tree of values, without validating it.
+"""Read a scenario's file, its base files and its overrides into one tree of values, without validating it.
 
 Problems with the YAML text, the base or an override are collected and reported later with the validation errors.
 """
@@ -8,31 +8,32 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, is_dataclass, replace
-from difflib import get_close_matches
-from functools import partial
-from pathlib import Path
-from typing import Any, Literal, get_origin
+from dataclasses import dataclass, field, is_dataclass, replace
+from typing import Any
 
 from fedsim.core import Problem, ScenarioError
-from fedsim.core.config.annotations import get_container_item_type
-from fedsim.core.config.input_files import get_input_path_marker, resolve_path
 from fedsim.core.config.serialization import get_config_options
-from fedsim.plugins.extension_point import REFERENCE_FIELD, ExtensionPoint, PluginConfig
+from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
 from fedsim.plugins.reference import PluginNameWithObject, PythonObjectInScenario
 from fedsim.scenario import yaml_reader as document
-from fedsim.scenario.checks.compare_entries import remove_scenario_sections
+from fedsim.scenario.base_files import FileMerger, read_yaml_file
+from fedsim.scenario.changes import record_overrides
 from fedsim.scenario.config_types import get_config_keys, get_values_allowed_by_annotation, list_config_classes
 from fedsim.scenario.error_messages import escape_control_characters, format_value
-from fedsim.scenario.override_merging import (
-    build_tree_from_dotted_keys,
-    drop_superseded_overrides,
-    find_keys_selecting_config_class,
-    group_overrides_by_key_depth,
-    merge_yaml_trees,
-    set_null_at_key_path,
+from fedsim.scenario.history import History, KeyPath
+from fedsim.scenario.override_merging import drop_superseded_overrides, override_tree
+from fedsim.scenario.path_variables import (
+    get_folder_for_relative_paths,
+    mark_verbatim,
 )
-from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario, ScenarioOrigin
+from fedsim.scenario.references import format_reference
+from fedsim.scenario.scenario import Scenario, ScenarioOrigin
+from fedsim.scenario.tree_walking import (
+    get_type_at_dotted_key,
+    list_possible_option_types,
+    relocate,
+    replace_at_path,
+)
 from fedsim.scenario.validation import ValidationContext
 from fedsim.scenario.yaml_tree import (
     ListNode,
@@ -40,12 +41,8 @@ from fedsim.scenario.yaml_tree import (
     MappingNode,
     Node,
     ScalarNode,
-    SourceKind,
     SourceLocation,
     UnparsableYamlValue,
-    expand_scenario_shorthands,
-    find_yaml_node_at_path,
-    is_unparsable_yaml_value,
     normalize_nested_key_spellings,
     to_builtin_types,
     yaml_node_to_python_value,
@@ -70,6 +67,7 @@ class RawScenario:
     tree: MappingNode | None
     problems: tuple[Problem, ...] = ()
     complete: bool = True
+    history: History = field(default_factory=History)
 
 
 def build_error_at_location(location: SourceLocation, key: str, message: str) -> Problem:
@@ -78,213 +76,44 @@ def build_error_at_location(location: SourceLocation, key: str, message: str) ->
 
 
 def read_scenario(path: str | os.PathLike[str], overrides: Overrides) -> RawScenario:
-    """Parse a scenario file, merge it with the base file that it extends, and apply the overrides."""
+    """Parse a scenario file, merge it with the files that it extends, and apply the overrides."""
     file = os.fspath(path)
-    folder = os.path.dirname(os.path.abspath(file))
-    parsed = _read_yaml_file(file, "file")
-    raw = _require_top_level_mapping(parsed, file, folder)
-    return _parse_and_apply_overrides(_merge_with_base_scenario(raw), overrides)
+    return _compose(read_yaml_file(file, "file"), file, os.path.dirname(file), overrides)
 
 
-def read_scenario_from_mapping(mapping: Mapping[str, Any], overrides: Overrides, folder: str | None) -> RawScenario:
-    """Parse a scenario given as a Python mapping, merge it with the base file it extends, and apply the overrides."""
+def read_scenario_from_mapping(
+    mapping: Mapping[str, Any],
+    overrides: Overrides,
+    folder: str | None,
+    references: Mapping[KeyPath, KeyPath] | None = None,
+) -> RawScenario:
+    """Parse a scenario given as a Python mapping, merge it with the files that it extends, and apply the overrides.
+
+    With `references`, the mapping is that of a loaded scenario. These are put back, and nothing else is expanded again.
+    """
     report = ValidationContext()
-    parsed = document.ParsedYamlDocument(
-        _python_value_to_yaml_node(mapping, (), report, Scenario), tuple(report.problems)
-    )
-    raw = _require_top_level_mapping(
-        parsed, DICT_FILE_NAME, os.path.abspath(folder if folder is not None else os.getcwd())
-    )
-    return _parse_and_apply_overrides(_merge_with_base_scenario(raw), overrides)
+    root = _python_value_to_yaml_node(mapping, (), report, Scenario)
+    if references is not None:
+        root = mark_verbatim(root)
+        for path, target in references.items():
+            root = replace_at_path(root, path, format_reference(target))
+    parsed = document.ParsedYamlDocument(root, tuple(report.problems))
+    return _compose(parsed, DICT_FILE_NAME, os.path.abspath(folder or ""), overrides)
+
+
+def _compose(parsed: document.ParsedYamlDocument, file: str, folder: str, overrides: Overrides) -> RawScenario:
+    files = FileMerger()
+    tree = files.merge(parsed, file, folder)
+    raw = RawScenario(file, os.path.abspath(folder), tree, tuple(files.report.problems), files.complete, files.history)
+    return _parse_and_apply_overrides(raw, overrides)
 
 
 def get_original_yaml_with_overrides(origin: ScenarioOrigin, overrides: Overrides) -> RawScenario:
     """Return the parsed YAML from which a scenario was originally loaded, with new overrides applied."""
-    return _parse_and_apply_overrides(RawScenario(origin.file, origin.folder, origin.tree), overrides)
-
-
-def _read_yaml_file(file: str, source: SourceKind) -> document.ParsedYamlDocument:
-    try:
-        with open(file, "rb") as stream:  # Read one byte more than the limit, to detect a file that is too large.
-            return document.parse_yaml_document(stream.read(document.MAX_BYTES + 1), file, source)
-    except (OSError, ValueError) as error:
-        return document.ParsedYamlDocument(
-            None, (Problem(file, 1, 1, "", _describe_read_error(file, error)),), complete=False
-        )
-
-
-def _describe_read_error(file: str, error: Exception) -> str:
-    if isinstance(error, IsADirectoryError):
-        inside = sorted(Path(file).glob("*.yaml"))[:3]
-        hint = f"; did you mean {inside[0]}?" if inside else ""
-        return f"this is a folder, not a scenario file{hint}"
-    if isinstance(error, FileNotFoundError):
-        folder = Path(file).parent
-        names = [p.name for p in folder.iterdir() if p.suffix in (".yaml", ".yml")] if folder.is_dir() else []
-        close = get_close_matches(Path(file).name, names, n=1, cutoff=0.6)
-        if close:
-            return f"there is no such file; did you mean {folder / close[0]}?"
-        return "there is no such file" if folder.is_dir() else f"there is no such file (no folder {folder})"
-    return f"cannot be read: {getattr(error, 'strerror', None) or error}"
-
-
-def _require_top_level_mapping(parsed: document.ParsedYamlDocument, file: str, folder: str) -> RawScenario:
-    problems = list(parsed.problems)
-    root = parsed.root
-    if root is None or (isinstance(root, ScalarNode) and root.value is None):
-        if not problems:
-            text = "the file is empty; `fedsim new NAME` writes a scenario to start from"
-            problems.append(Problem(file, 1, 1, "", text))
-        return RawScenario(file, folder, None, tuple(problems), parsed.complete)
-    if not isinstance(root, MappingNode):
-        text = (
-            f"a scenario is a mapping (`name: ...`, `rounds: ...`), got {format_value(yaml_node_to_python_value(root))}"
-        )
-        return RawScenario(
-            file, folder, None, (*problems, build_error_at_location(root.location, "", text)), parsed.complete
-        )
-    return RawScenario(file, folder, root, tuple(problems), parsed.complete)
-
-
-def _merge_with_base_scenario(raw: RawScenario) -> RawScenario:
-    """Merge the scenario with the base file that `extends:` names."""
-    if raw.tree is None or "extends" not in raw.tree.entries:
-        return raw
-    entry = raw.tree.entries["extends"]
-    tree = remove_scenario_sections(raw.tree, "extends")
-
-    def reject(message: str) -> RawScenario:
-        return replace(
-            raw,
-            tree=tree,
-            problems=(*raw.problems, build_error_at_location(entry.node.location, "extends", message)),
-            complete=False,
-        )
-
-    name = yaml_node_to_python_value(entry.node)
-    if not isinstance(name, str) or not name:
-        return reject(f"must be the name of a scenario file, got {format_value(name)}")
-    if not name.isprintable():
-        return reject(f"there is no such file: {format_value(name)}")
-    parent_folder = os.path.dirname(raw.file) if raw.file != DICT_FILE_NAME else raw.folder
-    file = os.path.normpath(resolve_path(name, parent_folder))
-    if os.path.realpath(file) == os.path.realpath(raw.file):
-        return reject("a scenario cannot extend itself")
-    if not os.path.isfile(file):
-        error = IsADirectoryError() if os.path.isdir(file) else FileNotFoundError()
-        return reject(f"{file}: {_describe_read_error(file, error)}")
-    folder = os.path.dirname(os.path.abspath(file))
-    base = _require_top_level_mapping(_read_yaml_file(file, "base"), file, folder)
-    if base.tree is None:
-        return replace(raw, tree=tree, problems=(*raw.problems, *base.problems), complete=False)
-    if "extends" in base.tree.entries:
-        return reject(f"{file} extends another file; only one level is allowed")
-    own_folder, base_folder = (
-        get_folder_for_relative_paths(raw.tree, raw.folder),
-        get_folder_for_relative_paths(base.tree, folder),
-    )
-    base_tree = base.tree if own_folder == base_folder else _resolve_relative_input_paths(base.tree, base_folder)
-    report = ValidationContext([*raw.problems, *base.problems], folder=own_folder)
-    merged = merge_yaml_trees(remove_scenario_sections(base_tree, "folder"), tree, Scenario, report)
-    assert isinstance(merged, MappingNode)
-    return RawScenario(raw.file, raw.folder, merged, tuple(report.problems), raw.complete and base.complete)
-
-
-def _resolve_relative_input_paths(tree: MappingNode, folder: str) -> MappingNode:
-    """Resolve the relative input paths in a scenario's base file (`extends:`) against `folder`, and return a copy."""
-    tree = expand_scenario_shorthands(tree, Scenario, folder)
-
-    def resolve(node: Node, annotation: Any, overridden: Node | None = None, *, in_study: bool = False) -> Node:
-        """Resolve the input paths in one node. Inside `compare:` or `sweep:` (`in_study`), keys can be dotted."""
-        if isinstance(node, MappingNode):
-            base_entries = overridden.entries if isinstance(overridden, MappingNode) else {}
-            merged, entries = MappingNode({**base_entries, **node.entries}, node.location), {}
-            for name, entry in node.entries.items():
-                kind = _find_option_type(annotation, merged, name, folder)
-                if in_study and kind is None:
-                    value = resolve(
-                        entry.node,
-                        _get_type_at_dotted_key(tree, folder, name),
-                        find_yaml_node_at_path(tree, name.split(".")),
-                    )
-                else:
-                    base_value = base_entries[name].node if name in base_entries else None
-                    value = resolve(
-                        entry.node, kind or get_container_item_type(annotation, name), base_value, in_study=in_study
-                    )
-                entries[name] = MappingEntry(entry.key_location, value)
-            return MappingNode(entries, node.location)
-        if isinstance(node, ListNode):
-            kinds = (get_container_item_type(annotation, str(number)) for number in range(len(node.items)))
-            # A list where the type allows none holds the values of a sweep.
-            items = (
-                resolve(item, annotation if kind is Any else kind, overridden, in_study=in_study)
-                for item, kind in zip(node.items, kinds, strict=True)
-            )
-            return ListNode(tuple(items), node.location)
-        if not isinstance(node.value, str) or is_unparsable_yaml_value(node):
-            return node
-        if (
-            annotation == REFERENCE_FIELD
-            or get_origin(annotation) is Literal
-            or get_values_allowed_by_annotation(annotation).extension_point is not None
-        ):
-            file, colon, name = node.value.partition(".py:")
-            return ScalarNode(f"{resolve_path(f'{file}.py', folder)}:{name}", node.location) if colon else node
-        marker, path = get_input_path_marker(annotation), os.fspath(resolve_path(node.value, folder))
-        return (
-            node
-            if marker is None or (marker.or_name and not os.path.lexists(path))
-            else ScalarNode(path, node.location)
-        )
-
-    sections = {
-        name: MappingEntry(
-            entry.key_location,
-            resolve(entry.node, _get_type_at_dotted_key(tree, folder, name), in_study=name in STUDY_SECTIONS),
-        )
-        for name, entry in tree.entries.items()
-    }
-    return MappingNode(sections, tree.location)
-
-
-def get_folder_for_relative_paths(tree: MappingNode, folder: str) -> str:
-    """Return the folder for a scenario's relative paths: its `folder` key if given, else the folder of its file."""
-    given = tree.entries.get("folder")
-    value = yaml_node_to_python_value(given.node) if given is not None else None
-    return os.path.normpath(resolve_path(value, folder)) if isinstance(value, str) else folder
-
-
-def _get_type_at_dotted_key(tree: Node, folder: str, dotted: str) -> Any:
-    """Return the type annotation of the scenario value at a dotted key."""
-    annotation: Any = Scenario
-    for depth, name in enumerate(names := dotted.split(".")):
-        parent = find_yaml_node_at_path(tree, names[:depth])
-        inner = get_values_allowed_by_annotation(annotation).item_type if name.isdecimal() else None
-        annotation = inner or _find_option_type(annotation, parent or MappingNode({}, tree.location), name, folder)
-    return annotation
-
-
-def _find_option_type(annotation: Any, node: Node, name: str, folder: str) -> Any:
-    """Return the type annotation of one option in a scenario section, or None if it is unknown."""
-    # An option's type can depend on the section's `kind`. If several types are possible, prefer one that marks an input
-    # file path, so that relative paths can be resolved.
-    candidates = _list_possible_option_types(annotation, node, name, folder) if isinstance(node, MappingNode) else []
-    return next(filter(get_input_path_marker, candidates), candidates[0] if candidates else None)
-
-
-def _list_possible_option_types(annotation: Any, keys: MappingNode, name: str, folder: str) -> list[Any]:
-    """Return the possible type annotations of the option `name` in a scenario section."""
-    # The type usually comes from the config class that the section selects, as `{kind: ray}` selects `RayEngine`. If
-    # that class lacks the option, the types come from all config classes that the section allows.
-    tags = {key: entry.node.value for key, entry in keys.entries.items() if isinstance(entry.node, ScalarNode)}
-    chosen = get_values_allowed_by_annotation(annotation).choose_config_class(tags, folder)
-    members = (
-        [chosen]
-        if chosen and name in get_config_keys(chosen)
-        else [*(get_values_allowed_by_annotation(annotation).config_classes or {}).values()]
-    )
-    return [get_config_keys(cls)[name].annotation for cls in members if name in get_config_keys(cls)]
+    # To the caller, a loaded scenario is like a file: replacing any of its values needs no warning.
+    history = replace(origin.history, overridden=frozenset())
+    raw = _parse_and_apply_overrides(RawScenario(origin.file, origin.folder, origin.tree, history=history), overrides)
+    return replace(raw, history=replace(raw.history, overridden=origin.history.overridden | raw.history.overridden))
 
 
 def _parse_and_apply_overrides(raw: RawScenario, overrides: Overrides) -> RawScenario:
@@ -300,7 +129,7 @@ def _parse_and_apply_overrides(raw: RawScenario, overrides: Overrides) -> RawSce
         location = SourceLocation(f"--set {_format_override(option)}", number, 0, "--set")
         if not isinstance(option, str):
             report = ValidationContext()
-            node = _copy_yaml_tree_with_location(
+            node = relocate(
                 _python_value_to_yaml_node(
                     option[1], tuple(option[0].split(".")), report, *_get_key_type_and_extension_point(raw, option[0])
                 ),
@@ -321,11 +150,9 @@ def _parse_and_apply_overrides(raw: RawScenario, overrides: Overrides) -> RawSce
         if parsed.problems:
             problems.extend(build_error_at_location(location, dotted.strip(), p.message) for p in parsed.problems)
             continue
-        values.append(
-            (dotted.strip(), _copy_yaml_tree_with_location(parsed.root or ScalarNode(None, location), location))
-        )
+        values.append((dotted.strip(), relocate(parsed.root or ScalarNode(None, location), location)))
     raw = replace(raw, problems=tuple(problems))
-    return apply_overrides(raw, drop_superseded_overrides(values)) if values else _normalize_key_spellings(raw)
+    return apply_overrides(raw, values, in_order=True) if values else _normalize_key_spellings(raw)
 
 
 def _normalize_key_spellings(raw: RawScenario) -> RawScenario:
@@ -363,9 +190,9 @@ def _get_key_type_and_extension_point(raw: RawScenario, dotted: str) -> tuple[An
     """Return the type annotation of a dotted scenario key, and the kind of plugin that the key names, if any."""
     tree, (parent, _, last) = raw.tree or MappingNode({}, SourceLocation(raw.file)), dotted.rpartition(".")
     parent_values = get_values_allowed_by_annotation(
-        _get_type_at_dotted_key(tree, raw.folder, parent) if parent else Scenario
+        get_type_at_dotted_key(tree, raw.folder, parent) if parent else Scenario
     )
-    return _get_type_at_dotted_key(
+    return get_type_at_dotted_key(
         tree, raw.folder, dotted
     ), parent_values.extension_point if parent_values.tag_key == last else None
 
@@ -388,39 +215,17 @@ MAX_OVERRIDE_LENGTH = 80
 """The maximum number of characters of a `--set` override that an error message quotes."""
 
 
-def _copy_yaml_tree_with_location(node: Node, location: SourceLocation) -> Node:
-    if isinstance(node, MappingNode):
-        return MappingNode(
-            {
-                k: MappingEntry(location, _copy_yaml_tree_with_location(e.node, location))
-                for k, e in node.entries.items()
-            },
-            location,
-        )
-    if isinstance(node, ListNode):
-        return ListNode(tuple(_copy_yaml_tree_with_location(item, location) for item in node.items), location)
-    return ScalarNode(node.value, location)
+def apply_overrides(raw: RawScenario, values: Sequence[tuple[str, Node]], *, in_order: bool = False) -> RawScenario:
+    """Return a copy of a parsed scenario with (dotted key, value) overrides applied, and record what they replace.
 
-
-def apply_overrides(raw: RawScenario, values: Sequence[tuple[str, Node]]) -> RawScenario:
-    """Return a copy of a parsed scenario with (dotted key, value) overrides applied.
-
-    If the new value is a mapping, it is usually merged into the existing section. If it sets the section's `kind` or
-    `name`, as in `engine={kind: ray}`, it replaces the whole section.
+    A key wins over the section that contains it. With `in_order`, it yields to a later value for that section.
     """
     if raw.tree is None:
         return raw
     report = ValidationContext(list(raw.problems), folder=get_folder_for_relative_paths(raw.tree, raw.folder))
-    merged: Node = raw.tree
-    for part in group_overrides_by_key_depth(values):
-        for dotted, node in part:
-            for key in [
-                *find_keys_selecting_config_class(dotted, node, partial(_get_type_at_dotted_key, merged, report.folder))
-            ]:
-                merged = set_null_at_key_path(merged, key.split("."))
-        merged = merge_yaml_trees(merged, build_tree_from_dotted_keys(part, report), Scenario, report)
-    assert isinstance(merged, MappingNode)
-    return _normalize_key_spellings(replace(raw, tree=merged, problems=tuple(report.problems)))
+    merged = override_tree(raw.tree, drop_superseded_overrides(values) if in_order else values, report)
+    history = record_overrides(raw.history, raw.tree, merged, values, report.folder)
+    return _normalize_key_spellings(replace(raw, tree=merged, problems=tuple(report.problems), history=history))
 
 
 def parse_yaml_text(text: str) -> Any:
@@ -509,7 +314,7 @@ def _python_value_to_yaml_node(
         entries: dict[str, MappingEntry] = {}
         for key, inner in value.items():
             if isinstance(key, str):
-                candidates = type(inner) not in SCALAR_TYPES and _list_possible_option_types(
+                candidates = type(inner) not in SCALAR_TYPES and list_possible_option_types(
                     annotation, MappingNode(entries, location), key, report.folder
                 )
                 tag_extension_point = allowed.extension_point if key == allowed.tag_key else None

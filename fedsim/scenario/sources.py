@@ -7,9 +7,16 @@ from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any
 
 from fedsim.core import Problem, ScenarioError
+from fedsim.scenario.override_merging import REFERENCE_KEY
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.serialization import to_mapping
-from fedsim.scenario.yaml_tree import SourceLocation, find_yaml_node_at_path, find_yaml_node_or_ancestor
+from fedsim.scenario.yaml_tree import (
+    Node,
+    SourceLocation,
+    find_yaml_node_at_path,
+    find_yaml_node_or_ancestor,
+    parse_reference,
+)
 
 
 @dataclass(frozen=True)
@@ -57,11 +64,27 @@ def get_value_sources(scenario: Scenario) -> dict[str, ValueWithSource]:
     """
     values = {}
     for path, value in _flatten_scenario_settings(to_mapping(scenario)):
-        node = find_yaml_node_at_path(scenario.origin.tree, path) if scenario.origin is not None else None
+        node = _find_written_value(scenario.origin.tree, path) if scenario.origin is not None else None
         values[".".join(path)] = (
             ValueWithSource(value, node.location.source, node.location) if node else ValueWithSource(value, "default")
         )
     return values
+
+
+def format_location(location: SourceLocation) -> str:
+    """Return the file and line of a value, or the option that gave it."""
+    if location.column:
+        return f"{location.file}:{location.line}"
+    # Options such as `--strategies` become an override that the user never typed.
+    return "command line" if location.file.startswith(("--set compare=", "--set across=")) else location.file
+
+
+def _find_written_value(tree: Node, path: tuple[str, ...]) -> Node | None:
+    """Return the node that sets a key: its own, or a reference to a section that contains it."""
+    nearest = find_yaml_node_or_ancestor(tree, path)
+    if parse_reference(nearest):
+        return nearest
+    return find_yaml_node_at_path(tree, path) or find_yaml_node_at_path(nearest, [REFERENCE_KEY])
 
 
 def _flatten_scenario_settings(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:

@@ -35,6 +35,7 @@ from fedsim.metrics.output_paths import locate_database_from_summary
 from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.participation.processes.full import Full
 from fedsim.scenario import STUDY_SECTIONS, Scenario, override, slugify
+from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.server.probe import build_strategy_labels
 from fedsim.store.schema import StoreError
 from fedsim.store.sink import write_spool_file_to_database
@@ -145,6 +146,7 @@ def phase(
     if x.key == y.key:
         raise ScenarioError(f"--y: {x.key} is already used by --x; choose another key")
     x, y = restore_fractional_axis_values(x, scenario), restore_fractional_axis_values(y, scenario)
+    warn_of_lost_values(scenario, "phase", {x.key: x.values, y.key: y.values})
     rules = _label_strategies_by_differing_option(get_compared_methods_by_label(scenario))
     positions = [(column, row) for row in range(len(y.values)) for column in range(len(x.values))]
     settings = _build_grid_cell_scenarios(scenario, x, y, positions, tuple(rules.values()), probes)

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from operator import index
-from typing import SupportsIndex
+from typing import TYPE_CHECKING, SupportsIndex
 
 from fedsim.core import ScenarioError
 
+if TYPE_CHECKING:
+    from fedsim.scenario import Scenario
+
+log = logging.getLogger(__name__)
+
+DEFAULT_SEEDS = 5
 MAX_SEEDS = 100_000
 """The maximum number of seeds in one comparison."""
 
@@ -32,6 +39,26 @@ def resolve_seeds(seeds: SupportsIndex | Iterable[SupportsIndex], first: int) ->
     if min(numbers) < 0 or len(set(numbers)) < len(numbers):
         raise ScenarioError(f"--seeds: seeds must be distinct and not negative, got {', '.join(map(str, numbers))}")
     return numbers
+
+
+def choose_seeds(scenario: Scenario, seeds: SupportsIndex | Iterable[SupportsIndex] | None = None) -> tuple[int, ...]:
+    """Return the seeds of a comparison: the given ones, or else the scenario's `seeds`, or else the default number."""
+    return resolve_seeds((scenario.seeds or DEFAULT_SEEDS) if seeds is None else seeds, scenario.seed)
+
+
+def warn_of_unused_seeds(scenario: Scenario, seeds: tuple[int, ...]) -> None:
+    """Warn if the seeds of a study overrule an override, or differ from what `${seed}` stands for."""
+    if scenario.origin is None:
+        return
+    history = scenario.origin.history
+    used = ", ".join(map(str, seeds[:10])) + (", ..." if len(seeds) > 10 else "")
+    if ("seed",) in history.overridden and scenario.seed not in seeds:
+        log.warning("seed: warning: %s has no effect: it is replaced by the seeds %s", scenario.seed, used)
+    if ("seeds",) in history.overridden and scenario.seeds and choose_seeds(scenario) != seeds:
+        log.warning("seeds: warning: %s has no effect: it is replaced by the seeds %s", scenario.seeds, used)
+    for path, target in history.references.items():
+        if target == ("seed",) and seeds != (scenario.seed,):
+            log.warning("%s: warning: ${seed} is %s for all of the seeds %s", ".".join(path), scenario.seed, used)
 
 
 def parse_seeds(text: str) -> int | list[int]:

@@ -28,6 +28,9 @@ from fedsim.scenario import (
 )
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.error_messages import did_you_mean
+from fedsim.scenario.history import KeyPath
+from fedsim.scenario.loading import rebuild
+from fedsim.scenario.references import list_intact_references
 from fedsim.scenario.released_names import is_released_name
 from fedsim.scenario.yaml_tree import find_yaml_node_at_path, yaml_node_to_python_value
 from fedsim.strategies import get_catalog
@@ -388,9 +391,21 @@ def replace_strategy(scenario: Scenario, rule: Any, name: str) -> Scenario:
     mapping["strategy"] = serialize_config_value(rule)
     mapping["name"] = f"{scenario.name[: 198 - len(name)]}: {name}"  # Names are limited to 200 characters.
     try:
-        return from_dict(mapping, folder=scenario.folder)
+        return rebuild(mapping, scenario.folder, _list_entry_references(scenario, rule))
     except ScenarioError as error:
         raise ScenarioError([replace(problem, file=f"--strategies {name}") for problem in error.problems]) from None
+
+
+def _list_entry_references(scenario: Scenario, rule: Any) -> dict[KeyPath, KeyPath]:
+    """Return the references that remain when `rule` becomes the strategy, so that they follow what tuning changes."""
+    entries = [("compare", str(index)) for index, entry in enumerate(scenario.compare or ()) if entry is rule]
+    references = {}
+    for path, target in list_intact_references(scenario).items():
+        if path[:2] in entries and target[0] not in {"strategy", *STUDY_SECTIONS}:
+            references["strategy", *path[2:]] = target
+        elif path[0] != "strategy" or rule is scenario.strategy:
+            references[path] = target
+    return references
 
 
 def merge_scenario_errors(errors: Sequence[tuple[str, ScenarioError]]) -> ScenarioError:

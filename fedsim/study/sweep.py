@@ -20,6 +20,7 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
 from fedsim.scenario import Scenario, expand_sweep, slugify
+from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.raw_scenario import Overrides
 from fedsim.study.client_weights import note_equal_client_weights
 from fedsim.study.run_execution import (
@@ -190,6 +191,7 @@ def sweep(
     Stopped : the sweep was interrupted. All runs and sweep.csv have been saved.
     """
     scenario = load_scenario_with_strategies(source, None, overrides)
+    warn_of_lost_values(scenario, "sweep")
     search = scenario.origin.search if scenario.origin is not None else None
     scorer = None if search is None else SearchTrialScorer(search.options.metric)
     if search is None or scorer is None:

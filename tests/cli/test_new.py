@@ -7,7 +7,7 @@ import pytest
 
 from fedsim.cli import main
 from fedsim.cli.scenario.new import TEMPLATE
-from fedsim.scenario import dump_json_schema, load
+from fedsim.scenario import dump_json_schema, load, scenario_hash
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.scenario import Scenario
 
@@ -31,6 +31,16 @@ def test_a_new_scenario_is_valid_and_named(capsys: pytest.CaptureFixture[str]) -
 def test_special_characters_in_the_name_are_quoted(name: str) -> None:
     assert main(["new", name, "--out", "s.yaml"]) == 0
     assert load("s.yaml").name == name
+
+
+@pytest.mark.parametrize(("template", "command"), [("quickstart", "run"), ("first-comparison", "compare")])
+def test_shipped_scenarios_are_templates(template, command, capsys):
+    assert main(["new", "mine", "--template", template]) == 0
+    assert f"fedsim {command} mine.yaml" in capsys.readouterr().out
+    mine = load("mine.yaml")
+    shipped = load(Path(__file__).parents[2] / "scenarios" / f"{template}.yaml")
+    assert (mine.name, scenario_hash(mine), mine.compare) == ("mine", scenario_hash(shipped), shipped.compare)
+    assert Path("mine.yaml").read_text().startswith("# yaml-language-server: $schema=fedsim.schema.json\n")
 
 
 def test_first_line_points_to_the_schema_file() -> None:

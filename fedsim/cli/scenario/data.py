@@ -44,6 +44,7 @@ def data(
     from fedsim.data import QuadraticData
     from fedsim.data.partition_summary import summarize_labels
     from fedsim.scenario import load
+    from fedsim.scenario.lost_values import warn_of_merged_values
 
     only_for_get = {"NAME": name, "--from": from_, "--source": source}
     for option, value in only_for_get.items():
@@ -58,6 +59,7 @@ def data(
             _list_datasets()
         return
     loaded = load(scenario, set or [])
+    warn_of_merged_values(loaded)
     if out is not None and out.suffix.lower() != ".png":
         raise ScenarioError(f"--out: the file name must end in .png, got {out}")
     dataset: ClientData = loaded.load_data()

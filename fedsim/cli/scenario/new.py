@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 from enum import StrEnum
+from importlib.resources import files
 from pathlib import Path
 from typing import Annotated
 
@@ -17,11 +19,12 @@ SCHEMA_FILE = "fedsim.schema.json"
 _HEADER = """\
 # yaml-language-server: $schema=<schema>
 #
-#   fedsim validate <file>           check this file
+#   fedsim validate <file> --show    check this file, and show where each value comes from
 #   fedsim run <file>                run it
 #   fedsim run <file> --set seed=2   run it with a different value
 #
 # Omitted keys have their defaults. `fedsim list` shows the available components, and `fedsim schema` prints all keys.
+# Share settings between files with `extends: [base.yaml, ...]`. A path may use the environment, as in ${HOME}/data.
 
 """
 
@@ -47,12 +50,17 @@ client:                     # local training in each round
   # weight_decay: 0.0001
   # proximal_mu: 0.01       # FedProx
   # lr_decay: 0.99          # the learning rate in round r is lr * lr_decay^(r-1)
+  # schedule: {kind: cosine, rounds: "${rounds}"}    # a reference to another key; it follows --set rounds=...
   # lane: auto              # clients trained together in one batched operation; 1 trains them one at a time
 
 participation:              # client availability and sampling; independent of the strategy
   kind: bernoulli           # also full, uniform, markov, cyclic, schedule, trace, groups, ...
   probabilities: 0.2        # one number, a list with one entry per client, or a distribution:
   # probabilities: {law: label_dirichlet, alpha: 0.1, mean: 0.2, min: 0.02}
+
+# Named groups have their own availability, speeds, steps and results. The one without a size takes all other clients.
+# groups: {hospitals: {size: 5, participation: full}, phones: {client: {local_steps: 2}}}
+# devices: {steps_per_s: 4, deadline_s: 1, late: partial}    # slow clients deliver the steps that fit
 
 strategy:
   name: fedavg              # also fedvarp, fedstale, fedau, mifa, gossip
@@ -72,6 +80,8 @@ engine: {kind: auto}        # one process or one per core, whichever is faster. 
 # metrics: {store: runs/fedsim.db}            # the database of all runs
 # checkpoint: {every: 20}                     # `fedsim resume` continues from the last checkpoint
 # on_client_error: drop                       # treat a failing client as crashed; default: fail
+# compare: [fedavg, fedvarp, fedstale]        # the entries of `fedsim compare`
+# seeds: 10                                   # and its number of seeds
 # sweep: {client.lr: [0.03, 0.1, 0.3], seed: [1, 2, 3]}    # a grid of nine runs for `fedsim sweep`
 """
 )
@@ -124,13 +134,16 @@ class Template(StrEnum):
 
     DIGITS = "digits"
     CIFAR10 = "cifar10"
+    QUICKSTART = "quickstart"
+    FIRST_COMPARISON = "first-comparison"
 
 
 def new(
     name: Annotated[str, typer.Argument(help="The scenario's name.", show_default=False)],
     out: Annotated[str | None, typer.Option(metavar="FILE", help="The file to write; default NAME.yaml.")] = None,
     template: Annotated[
-        Template, typer.Option(help="A small network on bundled digits, or the usual ResNet-18 on CIFAR-10.")
+        Template,
+        typer.Option(help="A small network on bundled digits, ResNet-18 on CIFAR-10, or a scenario of the README."),
     ] = Template.DIGITS,
 ) -> None:
     """Create a commented scenario file, and a JSON Schema that lets editors complete and check it.
@@ -151,13 +164,21 @@ def new(
     quadratic = {"data": {"dataset": "quadratic", "centers": [[0.0]]}, "model": {"name": "point", "init": [0.0]}}
     from_dict({"name": name, "rounds": 1, **quadratic})  # Raises an error if the name is invalid.
     schema = _choose_schema_path(path)
-    text = CIFAR10_TEMPLATE if template == Template.CIFAR10 else TEMPLATE
-    text = text.replace("<schema>", schema.name).replace("<file>", path.name)
+    text = _read_template(template).replace("<schema>", schema.name).replace("<file>", path.name)
     atomic_write(path, text.replace("<name>", _quote_for_yaml(name)).encode())
-    typer.echo(f"wrote {path}; run it: fedsim run {path}")
+    command = "compare" if template == Template.FIRST_COMPARISON else "run"
+    typer.echo(f"wrote {path}; run it: fedsim {command} {path}")
     if not schema.exists():
         atomic_write(schema, dump_json_schema().encode())
         typer.echo(f"wrote {schema}; editors use it to complete and check the scenarios in this folder")
+
+
+def _read_template(template: Template) -> str:
+    if template in (Template.DIGITS, Template.CIFAR10):
+        return CIFAR10_TEMPLATE if template == Template.CIFAR10 else TEMPLATE
+    text = files("fedsim.cli.run").joinpath(f"{template}.yaml").read_text(encoding="utf-8")
+    text = text.replace("$schema=schema.json", "$schema=<schema>")
+    return re.sub(r"^name: .*", "name: <name>", text, flags=re.MULTILINE)
 
 
 def _choose_schema_path(path: Path) -> Path:

@@ -31,8 +31,10 @@ def schedule(
     from fedsim.data.client_naming import get_client_names
     from fedsim.participation.schedules.file import write_schedule
     from fedsim.scenario import load
+    from fedsim.scenario.lost_values import warn_of_merged_values
 
     loaded = load(scenario, set or [])
+    warn_of_merged_values(loaded)
     count = rounds or loaded.rounds
     if loaded.buffered_server is not None:
         from fedsim.engine.experiment import build_experiment  # The schedule depends on the size of the model.

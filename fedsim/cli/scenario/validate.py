@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from fedsim.cli.options import SetOption
-from fedsim.core import Problem, ScenarioError
+from fedsim.core import ScenarioError
+
+if TYPE_CHECKING:
+    from fedsim.scenario import Scenario
 
 
 def validate(
     files: Annotated[list[str], typer.Argument(metavar="FILE...", help="Scenario files.", show_default=False)],
     overrides: SetOption = None,
+    show: Annotated[bool, typer.Option("--show", help="Print every resolved value with its origin.")] = False,
 ) -> None:
     """Check scenario files and print one line per error. The exit code is 2 if there are errors.
 
@@ -20,24 +24,49 @@ def validate(
 
     Examples
     --------
-    fedsim validate mine.yaml --set strategy.server_lr=0.5
+    fedsim validate mine.yaml --set strategy.server_lr=0.5 --show
     """
-    problems: list[Problem] = []
+    from fedsim.scenario import load
+
+    errors: list[str] = []
     for file in files:
         try:
-            typer.echo(f"{file}: ok ({_validate_and_summarize_scenario(file, overrides or [])})")
+            scenario = load(file, overrides or [])
+            _print_findings(scenario, show=show)
+            _check_tuning(scenario)
+            typer.echo(f"{file}: ok ({_summarize(scenario)})")
         except ScenarioError as error:
-            problems.extend(error.problems)
-    if problems:
-        raise ScenarioError(list(dict.fromkeys(problems)))
+            errors += str(error).splitlines()
+    if errors:
+        raise ScenarioError("\n".join(dict.fromkeys(errors)))
 
 
-def _validate_and_summarize_scenario(file: str, overrides: list[str]) -> str:
-    from fedsim.scenario import expand_sweep, find_warnings, load, scenario_hash
+def _print_findings(scenario: Scenario, *, show: bool) -> None:
+    from fedsim.cli.scenario.values import format_values
+    from fedsim.scenario import find_warnings
+    from fedsim.scenario.lost_values import list_expected_losses
 
-    scenario = load(file, overrides)
+    if show:
+        typer.echo("\n".join(format_values(scenario)))
+    for note in list_expected_losses(scenario):
+        typer.echo(str(note))
     for warning in find_warnings(scenario):
         typer.echo(str(warning), err=True)
+
+
+def _check_tuning(scenario: Scenario) -> None:
+    """Plan the trials as `fedsim compare` would, which checks their keys and values against each entry."""
+    if scenario.tune is None:
+        return
+    from fedsim.study.compare import plan_comparison
+    from fedsim.study.search.tuning_options import read_tuning_request
+
+    plan_comparison(scenario, (scenario.seed,), None, None, read_tuning_request(scenario))
+
+
+def _summarize(scenario: Scenario) -> str:
+    from fedsim.scenario import expand_sweep, scenario_hash
+
     clients = (
         "clients set by the data"
         if scenario.num_clients is None

@@ -1,15 +1,15 @@
-"""`fedsim plan`: estimate the cohort sizes, memory and time of a run."""
+"""`fedsim plan`: estimate the cohort sizes, memory and time of a run, and of the scenario's studies."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from fedsim.cli.options import ScenarioArgument, SetOption
 
 if TYPE_CHECKING:
-    from fedsim.scenario import ValueWithSource
+    from fedsim.scenario import Scenario
     from fedsim.study.resource_estimates import RunResourceEstimate, TrialRunTimings
 
 
@@ -22,15 +22,18 @@ def plan(
 ) -> None:
     """Show every setting with its source, and estimate the cohort sizes, epsilons, memory and time of a run.
 
-    The exit code is 4 if the run does not fit in memory or on disk.
+    For a comparison or a sweep, also estimate all its runs together, with those of tuning.
+    The exit code is 4 if a run does not fit in memory or on disk.
 
     Examples
     --------
     fedsim plan mine.yaml --set data.clients=500
     """
     from fedsim.scenario import load
+    from fedsim.scenario.lost_values import warn_of_lost_values
 
     loaded = load(scenario, set_ or [])
+    warn_of_lost_values(loaded, None)
 
     from fedsim.study.resource_estimates import estimate_run_resources
 
@@ -44,28 +47,37 @@ def plan(
     )
     typer.echo("\n\n".join("\n".join(lines) for describe in sections if (lines := describe(estimate))))
     estimate.check_memory_and_disk_suffice()
+    _print_studies(loaded, probe_rounds)
 
 
 def _format_scenario_settings(estimate: RunResourceEstimate) -> list[str]:
-    rows = [
-        (key, _format_setting_value(setting.value), _format_setting_origin(setting))
-        for key, setting in estimate.settings.items()
-    ]
-    key_width, value_width = max(len(row[0]) for row in rows), max(len(row[1]) for row in rows)
-    return ["values", *(f"  {key:<{key_width}}  {value:<{value_width}}  {source}" for key, value, source in rows)]
+    from fedsim.cli.scenario.values import format_values
+
+    return ["values", *format_values(estimate.scenario)]
 
 
-def _format_setting_value(value: Any) -> str:
-    import json
+def _print_studies(scenario: Scenario, probe_rounds: int) -> None:
+    from fedsim.core import ScenarioError
+    from fedsim.engine.run.memory_capacity import format_bytes
+    from fedsim.study.study_estimates import count_comparison, count_sweep, estimate_study
 
-    text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-    return text if len(text) <= 60 else f"{text[:57]}..."
-
-
-def _format_setting_origin(setting: ValueWithSource) -> str:
-    if setting.location is not None and setting.source in ("file", "base"):
-        return f"{setting.location.file}:{setting.location.line}"
-    return setting.source
+    for command, count in (("compare", count_comparison), ("sweep", count_sweep)):
+        try:
+            if (size := count(scenario)) is None:
+                continue
+            typer.echo(f"\nstudy   `fedsim {command}`: {size.num_runs:,} runs ({size.description})")
+            study = estimate_study(size, probe_rounds)
+        except ScenarioError as error:  # The single run is still valid.
+            typer.echo(f"warning: `fedsim {command}` cannot be estimated:\n{error}", err=True)
+            continue
+        ram = format_bytes(max(run.get_required_bytes("ram") for run in study.measured))
+        disk = format_bytes(study.disk_bytes)
+        typer.echo(f"        {size.num_rounds:,} rounds; {disk} on disk; {ram} of ram for the largest run")
+        if study.total_s is not None:
+            basis = f"from {len(study.measured)} of {len(size.kinds)} kinds of run"
+            typer.echo(f"        {_format_duration(study.total_s)} of training, one run at a time ({basis})")
+        for run in study.measured:
+            run.check_memory_and_disk_suffice()
 
 
 def _describe_cohort_sizes(estimate: RunResourceEstimate) -> list[str]:

@@ -31,8 +31,10 @@ def profile(
     from dataclasses import replace
 
     from fedsim.scenario import load
+    from fedsim.scenario.lost_values import warn_of_merged_values
 
     loaded = load(scenario, [*(set_ or []), f"rounds={rounds}"])
+    warn_of_merged_values(loaded)
 
     from fedsim.study.profiling.profile import profile_run
     from fedsim.study.profiling.timeline import draw_timeline

@@ -10,6 +10,7 @@ a label, as it was in that release.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
@@ -32,12 +33,14 @@ from fedsim.scenario.yaml_tree import (
     Node,
     ScalarNode,
     SourceLocation,
+    UnparsableYamlValue,
     find_yaml_node_at_path,
     yaml_node_to_python_value,
 )
 
 FIXED_IN_VARIANTS = {
     "seed": "all entries of a comparison use the same seeds; use --seeds",
+    "seeds": "all entries of a comparison use the same seeds",
     "compare": "a variant is a single entry of a comparison",
     "across": "every entry runs in every setting",
     "sweep": "a variant is a single entry of a comparison",
@@ -91,6 +94,7 @@ def expand_compare_entries(
         if isinstance(node, ScalarNode) and node.value in (*READY_MADE, *personal):
             node = MappingNode({"name": MappingEntry(node.location, node)}, node.location)
         if not isinstance(node, MappingNode):
+            items[position] = _reject_command_line_spelling(node, position, report)
             continue
         # A plugin keeps its own option `label`, and an installed plugin keeps the name of a ready-made entry.
         options = _find_strategy_options(node, strategies, report.folder)
@@ -112,6 +116,18 @@ def expand_compare_entries(
             items[position] = _expand_personal_entry(node, name, get_config_keys(personal[name]), tree)
     entry = MappingEntry(listed.key_location, ListNode(tuple(items), listed.node.location))
     return MappingNode({**tree.entries, "compare": entry}, tree.location), labels
+
+
+def _reject_command_line_spelling(node: Node, position: int, report: ValidationContext) -> Node:
+    """Report an entry such as `fedstale:beta=0.3`, which would be taken for a plugin, and keep it from validation."""
+    text = yaml_node_to_python_value(node)
+    name, *options = re.split(r":([\w.]+)=", text) if isinstance(text, str) else [""]
+    if not options:
+        return node
+    keys = "".join(f", {key}: {value}" for key, value in zip(options[::2], options[1::2], strict=True))
+    message = f"{format_value(text)} is the spelling of --strategies; here, write {{name: {name}{keys}}}"
+    report.add_problem(node.location, ("compare", str(position)), message)
+    return ScalarNode(UnparsableYamlValue(), node.location)
 
 
 def _expand_personal_entry(

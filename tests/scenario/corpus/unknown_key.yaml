@@ -2,4 +2,4 @@ name: x
 rounds: 3
 data: {dataset: digits, clients: 10}
 model: {name: linear}
-seeds: 1
+sead: 1

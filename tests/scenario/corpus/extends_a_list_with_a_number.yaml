@@ -2,5 +2,4 @@ name: x
 rounds: 3
 data: {dataset: digits, clients: 10}
 model: {name: linear}
-strategy: {name: gossip, topology: {kind: complete}}
-engine: {kind: flower}
+extends: [3, fine.yml]

@@ -1,0 +1,1 @@
+../../../scenarios/first-comparison.yaml

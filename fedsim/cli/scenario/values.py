@@ -1,0 +1,56 @@
+"""The table of a scenario's values and their origins, for `fedsim validate --show` and `fedsim plan`."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+from fedsim.scenario import Scenario, get_value_sources
+from fedsim.scenario.changes import format_node
+from fedsim.scenario.error_messages import escape_control_characters
+from fedsim.scenario.history import History
+from fedsim.scenario.references import format_reference
+from fedsim.scenario.sources import ValueWithSource, format_location
+from fedsim.scenario.yaml_tree import ListNode, find_yaml_node_at_path
+
+MAX_LIST_LENGTH = 60
+VALUE_WIDTH = 24
+
+
+def format_values(scenario: Scenario) -> list[str]:
+    """Return a line for each value, with its dotted key, its origin, and the values that it replaced."""
+    history = History() if scenario.origin is None else scenario.origin.history
+    values = get_value_sources(scenario)
+    listed = scenario.origin and find_yaml_node_at_path(scenario.origin.tree, ["compare"])
+    if isinstance(listed, ListNode):
+        # `scenario.compare` lacks the variants, so the entries are shown as they were written.
+        values = {key: item for key, item in values.items() if key.partition(".")[0] != "compare"}
+        for index, node in enumerate(listed.items):
+            values[f"compare.{index}"] = ValueWithSource(format_node(node), node.location.source, node.location)
+    width = max(map(len, values))
+    lines = (
+        f"  {key:<{width}}  {_format_value(item.value):<{VALUE_WIDTH}}  {_format_origin(key, item, history)}"
+        for key, item in values.items()
+    )
+    return [*map(escape_control_characters, lines)]
+
+
+def _format_value(value: Any) -> str:
+    if isinstance(value, str):
+        return re.sub(r"://[^/\s]*@", "://***@", value)
+    text = json.dumps(value, ensure_ascii=False, default=str)
+    return text if len(text) <= MAX_LIST_LENGTH else f"{text[: MAX_LIST_LENGTH - 3]}..."
+
+
+def _format_origin(key: str, item: ValueWithSource, history: History) -> str:
+    if item.location is None:
+        return item.source
+    parts = [format_location(item.location) if item.location.column else item.source]
+    path = tuple(key.split("."))
+    if path in history.references:
+        parts.append(f"from {format_reference(history.references[path])}")
+    for change in reversed(history.changes):
+        if change.fate in ("replaced", "overruled") and path[: len(change.path)] == change.path:
+            parts.append(f"replaces {change.value} ({format_location(change.location)})")
+    return ", ".join(parts)

@@ -1,0 +1,218 @@
+"""Warn of each value that was given but takes no effect, and name what replaced it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import islice, product
+from typing import Any, Literal
+
+from fedsim.core import Problem
+from fedsim.core.config.key_aliases import ALIASES
+from fedsim.scenario.changes import format_node, is_overridden, record_overrides
+from fedsim.scenario.checks.compare_entries import remove_scenario_sections
+from fedsim.scenario.error_messages import escape_control_characters
+from fedsim.scenario.history import Change, History
+from fedsim.scenario.loading import MAX_RUNS
+from fedsim.scenario.path_variables import (
+    expand_paths,
+)
+from fedsim.scenario.raw_scenario import apply_overrides, build_error_at_location, get_original_yaml_with_overrides
+from fedsim.scenario.ready_made_entries import READY_MADE
+from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario, ScenarioOrigin
+from fedsim.scenario.sources import format_location
+from fedsim.scenario.tree_walking import (
+    get_children,
+)
+from fedsim.scenario.yaml_tree import (
+    ListNode,
+    MappingEntry,
+    Node,
+    find_yaml_node_at_path,
+    python_value_to_yaml_node,
+    yaml_node_to_python_value,
+)
+
+log = logging.getLogger(__name__)
+
+Command = Literal["run", "compare", "sweep", "phase"]
+_IGNORED_SECTIONS = {
+    "run": ("compare", "across", "tune", "seeds"),
+    "sweep": ("compare", "across", "tune", "seeds"),
+    "phase": ("across", "tune", "seeds"),
+}
+_MAX_NAMES = 4
+
+_Found = Iterator[tuple[Change, str]]
+"""Changes, each with the part of the study in which it happens."""
+
+
+def find_lost_values(
+    scenario: Scenario, command: Command | None = None, axes: Mapping[str, Sequence[Any]] | None = None
+) -> list[Problem]:
+    """Return a warning for each value that a command loses.
+
+    Parameters
+    ----------
+    scenario : the loaded scenario.
+    command : the command that runs it. With None, each study in the scenario is assumed to run.
+    axes : further keys that the command varies, with their values.
+    """
+    if (origin := scenario.origin) is None:
+        return []
+    found = [(change, "") for change in origin.history.changes]
+    unset = list(origin.history.unset_variables)
+    if command in (None, "compare"):
+        settings = [(setting.name, setting.scenario) for setting in origin.settings] or [("", scenario)]
+        # What every setting puts right is not lost.
+        found = [item for name, run in settings for item in _follow_setting(run, name, origin.history)]
+        for _, run in settings:
+            unset += _list_unset_variables(run)
+    if command in (None, "sweep"):
+        found += _follow_sweep(origin, unset)
+    if command == "phase":
+        found += _follow_entries(scenario)
+    problems = [*unset, *_summarize(found), *_find_varied_overrides(scenario, command, axes)]
+    problems += _find_ignored_sections(scenario, command)
+    return [
+        replace(p, key=escape_control_characters(p.key), message=escape_control_characters(f"warning: {p.message}"))
+        for p in dict.fromkeys(problems)
+    ]
+
+
+def warn_of_lost_values(
+    scenario: Scenario, command: Command | None, axes: Mapping[str, Sequence[Any]] | None = None
+) -> None:
+    """Log the warnings of `find_lost_values`."""
+    for warning in find_lost_values(scenario, command, axes):
+        log.warning("%s", warning)
+
+
+def warn_of_merged_values(scenario: Scenario) -> None:
+    """Log what loading alone has lost, for a command that only looks at the scenario."""
+    if scenario.origin is not None:
+        history = scenario.origin.history
+        for problem in [*history.unset_variables, *_summarize((change, "") for change in history.changes)]:
+            log.warning("%s", replace(problem, message=f"warning: {problem.message}"))
+
+
+def list_expected_losses(scenario: Scenario) -> Iterator[Problem]:
+    """Yield a note for each option that went with its choice, such as `alpha` under `partition: iid`."""
+    for change in _get_origin(scenario).history.changes:
+        if change.expected and change.fate == "dropped":
+            note = _describe(change)
+            yield replace(note, message=f"note: {note.message}")
+
+
+def _describe(change: Change, places: Sequence[str] = ()) -> Problem:
+    """Say what happened to a value, in the given parts of a study or else everywhere."""
+    more = f" and {len(places) - _MAX_NAMES} more" if len(places) > _MAX_NAMES else ""
+    where = f" in {', '.join(places[:_MAX_NAMES])}{more}" if places else ""
+    cause = f"`{change.cause}` ({format_location(change.cause_location)})"
+    text = {
+        "replaced": f"is replaced{where} by {cause}",
+        "overruled": f"has no effect{where}: it is replaced by {cause}",
+        "dropped": f"is dropped{where} by {cause}",
+        "kept": f"was written for another choice, and is kept for {cause}; set it there to confirm or change it",
+    }[change.fate]
+    if places and change.path[0] == "strategy" and places[0].startswith("entry"):
+        text += "; an entry that names its strategy inherits nothing from `strategy`, so set the option in the entry"
+    return build_error_at_location(change.location, ".".join(change.path), f"{change.value} {text}")
+
+
+def _summarize(found: Iterable[tuple[Change, str]]) -> Iterator[Problem]:
+    """Yield one problem for each lost value, however many runs lose it."""
+    groups: dict[tuple[Any, ...], tuple[Change, dict[str, None]]] = {}
+    for change, place in found:
+        if not change.expected:
+            groups.setdefault((change.path, change.value, change.location), (change, {}))[1][place] = None
+    for change, places in groups.values():
+        yield _describe(change, [] if "" in places else [*places])
+
+
+def _get_origin(scenario: Scenario) -> ScenarioOrigin:
+    assert scenario.origin is not None, "the parts of a loaded study are loaded too"
+    return scenario.origin
+
+
+def _follow_setting(scenario: Scenario, name: str, common: History) -> _Found:
+    for change in _get_origin(scenario).history.changes:
+        yield change, "" if change in common.changes else f"setting {name!r}"
+    yield from _follow_entries(scenario)
+
+
+def _follow_entries(scenario: Scenario) -> _Found:
+    origin = _get_origin(scenario)
+    listed = find_yaml_node_at_path(origin.tree, ["compare"])
+    variants = {variant.position: variant for variant in origin.variants}
+    rules = iter(scenario.compare or ())
+    for position, node in enumerate(listed.items if isinstance(listed, ListNode) else ()):
+        if position in variants:
+            name = variants[position].name
+            history = _get_origin(variants[position].scenario).history
+        elif (rule := next(rules, None)) is not None:
+            name = rule.name
+            tree = replace(origin.tree, entries={**origin.tree.entries, "strategy": MappingEntry(node.location, node)})
+            history = record_overrides(origin.history, origin.tree, tree, (), scenario.folder)
+        else:
+            continue
+        for change in history.changes:
+            # A ready-made entry takes no options, and is meant to do without the file's.
+            if change not in origin.history.changes and (name not in READY_MADE or change.fate == "overruled"):
+                yield change, f"entry {name!r}"
+
+
+def _list_unset_variables(scenario: Scenario) -> Iterator[Problem]:
+    for run in (scenario, *(variant.scenario for variant in _get_origin(scenario).variants)):
+        yield from _get_origin(run).history.unset_variables
+
+
+def _follow_sweep(origin: ScenarioOrigin, unset: list[Problem]) -> _Found:
+    """Yield the changes in the runs of a sweep, and add their unset variables to `unset`."""
+    if (section := find_yaml_node_at_path(origin.tree, ["sweep"])) is None:
+        return
+    runs: Iterable[Sequence[tuple[str, Node]]]
+    if origin.search is not None:
+        runs = [[value] for value in origin.search.values_to_validate]
+    else:
+        axes = get_children(section).items()
+        runs = product(*([(key, value) for value in get_children(axis).values()] for key, axis in axes))
+    raw = get_original_yaml_with_overrides(origin, ())
+    raw = replace(raw, tree=remove_scenario_sections(origin.tree, *STUDY_SECTIONS))
+    for values in islice(runs, MAX_RUNS):
+        run = apply_overrides(raw, values)
+        assert run.tree is not None
+        unset += expand_paths(run.tree, run.folder)[1]
+        yield from ((change, "the sweep") for change in run.history.changes if change not in origin.history.changes)
+
+
+def _find_varied_overrides(
+    scenario: Scenario, command: Command | None, axes: Mapping[str, Sequence[Any]] | None
+) -> Iterator[Problem]:
+    """Yield the overrides whose keys get other values from tuning, or from the axes of a phase diagram."""
+    if axes is None and command is None and scenario.tune is not None:
+        axes = scenario.tune.grid
+    origin = _get_origin(scenario)
+    for key, values in (axes or {}).items():
+        path = tuple(ALIASES.get(name, name) for name in key.split("."))
+        node = find_yaml_node_at_path(origin.tree, path)
+        # A rate without listed values starts its search from the scenario's.
+        if values and node is not None and is_overridden(path, origin.history.overridden):
+            tried = format_node(python_value_to_yaml_node(list(values), node.location))
+            cause = "the axis" if command == "phase" else "tuning"
+            text = f"{format_node(node)} has no effect where {cause} replaces it with the values {tried}"
+            yield build_error_at_location(node.location, key, text)
+
+
+def _find_ignored_sections(scenario: Scenario, command: Command | None) -> Iterator[Problem]:
+    origin = _get_origin(scenario)
+    for name in _IGNORED_SECTIONS.get(command or "", ()):
+        entry = origin.tree.entries.get(name)
+        if entry is None or yaml_node_to_python_value(entry.node) is None:
+            continue
+        # A file with a strategy of its own is written for both commands.
+        has_strategy = "strategy" in origin.tree.entries
+        if name != "compare" or not has_strategy or is_overridden((name,), origin.history.overridden):
+            text = f"is ignored by `fedsim {command}`; only `fedsim compare` uses it"
+            yield build_error_at_location(entry.key_location, name, text)

@@ -1,5 +1,0 @@
-name: x
-rounds: 3
-data: {dataset: digits, clients: 10}
-model: {name: linear}
-extends: extends_one_level.yaml
