@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Annotated
+
+from annotated_types import Ge, Le
 
 from fedsim.core import ScenarioError
 from fedsim.data.sources import Source, get_catalog
+
+SplitSeed = Annotated[int, Ge(0), Le(2**63 - 1)] | None
 
 
 class DatasetConfig:

@@ -16,7 +16,7 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.data.config import DatasetConfig
+from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.partitioned import (
     Partitioned,
     hold_out_client_test_sets,
@@ -45,6 +45,8 @@ class Digits(DatasetConfig):
     """How the images are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction of the images that is held out as the global test set, stratified by label."""
+    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
     normalise: Normalization = field(default=None, metadata=ADDED_LATER)
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
@@ -70,7 +72,8 @@ class Digits(DatasetConfig):
         table = _load_table(_find_bundled_file())
         x = table[:, :64].astype(np.uint8).reshape(-1, 1, 8, 8)
         x, y = order_examples(self.order, x, table[:, 64].copy())
-        train = hold_out_stratified_test_set(y, self.test_fraction, seed)
+        split_seed = seed if self.test_split_seed is None else self.test_split_seed
+        train = hold_out_stratified_test_set(y, self.test_fraction, split_seed)
         # Pixel values range from 0 to 16.
         partitioned = partition_examples(x, y, self.partition, self.clients, 10, seed=seed, train=train, divisor=16.0)
         return normalize_data(hold_out_client_test_sets(partitioned, self.test_per_client, seed), self.normalise)

@@ -15,7 +15,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPathMarker, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.data.config import DatasetConfig
+from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.lazy import attach_lazy_example_reader
 from fedsim.data.lazy_datasets import prepare_datasets_for_lazy_loading
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
@@ -57,6 +57,8 @@ class Hub(DatasetConfig):
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction of the examples that is held out as the test set if `test` is null. The split is stratified by
     label, or by client for the natural partition."""
+    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
     normalise: Normalization = field(default=None, metadata=ADDED_LATER)
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
@@ -106,6 +108,7 @@ class Hub(DatasetConfig):
             clients=self.clients,
             partition=self.partition,
             test_fraction=self.test_fraction,
+            split_seed=self.test_split_seed,
             seed=seed,
         )
         if self.lazy:

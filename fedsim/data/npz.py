@@ -15,7 +15,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.saved_scenarios import began_before_format
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.data.config import DatasetConfig
+from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.natural import Natural
@@ -57,6 +57,8 @@ class Npz(DatasetConfig):
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction of the examples that is held out as the test set if the file has no `x_test`. The split is
     stratified by label, or by client for the natural partition."""
+    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
     divide_by: Annotated[float, Gt(0)] | None = None
     """Divide the features by this number, e.g. 255 for images. uint8 features need it; 1 leaves them unchanged."""
     normalise: Normalization = field(default=None, metadata=ADDED_LATER)
@@ -169,6 +171,7 @@ class Npz(DatasetConfig):
             clients=self.clients,
             partition=self.partition,
             test_fraction=self.test_fraction,
+            split_seed=self.test_split_seed,
             divisor=self.divide_by,
             seed=seed,
             allow_token_ids=self.normalise is None,

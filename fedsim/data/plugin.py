@@ -19,7 +19,7 @@ from annotated_types import Ge, Gt, Lt, MinLen
 from fedsim.core import ClientData, ScenarioError
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.data.config import DatasetConfig
+from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.example_reader import ExampleReader
 from fedsim.data.lazy import attach_lazy_example_reader
 from fedsim.data.lazy_datasets import prepare_datasets_for_lazy_loading
@@ -59,7 +59,7 @@ CLIENT_DATA_ATTRIBUTES = ("num_examples", "input_shape", "num_classes", "test", 
 """The attributes that a custom implementation of `ClientData` must have."""
 COLUMN_KEYS = ("label", "features", "client")
 """The keys under `data` that name columns of a table."""
-OVERRIDABLE_KEYS = (*COLUMN_KEYS, "layout", "lazy")
+OVERRIDABLE_KEYS = (*COLUMN_KEYS, "layout", "lazy", "test_split_seed")
 """The keys under `data` that fedsim passes on to a custom dataset, and ignores itself, if the dataset has a parameter
 of the same name."""
 
@@ -77,6 +77,8 @@ class CustomData(DatasetConfig, ABC):
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction of the examples that is held out if the data have no test set. The split is stratified by label, or
     by client for the natural partition."""
+    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
     divide_by: Annotated[float, Gt(0)] | None = None
     """Features are divided by this number, such as 255 for images."""
     normalise: Normalization = field(default=None, metadata=ADDED_LATER)
@@ -282,6 +284,7 @@ def _partition_examples(config: CustomData, source: str, examples: DatasetArrays
         clients=config.clients,
         partition=partition,
         test_fraction=config.test_fraction,
+        split_seed=_get_builtin_data_option(config, "test_split_seed"),
         # Measured statistics give the same result for any divisor, so bytes need none.
         divisor=1.0 if config.divide_by is None and config.normalise == "channel" else config.divide_by,
         seed=seed,

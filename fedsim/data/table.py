@@ -19,7 +19,7 @@ from fedsim.core.config.saved_scenarios import (
     is_loading_saved_scenario,
 )
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.data.config import DatasetConfig
+from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.iid import Iid
@@ -85,6 +85,8 @@ class Table(DatasetConfig):
     """How the rows are partitioned among the clients, if there is no `client` column."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The share of rows held out as the test set, stratified by class, or by client if there is a `client` column."""
+    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
 
     divide_by: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
     """Divide the features by this number, e.g. 255 for pixels."""
@@ -381,6 +383,7 @@ class Table(DatasetConfig):
             clients=self.clients,
             partition=self.partition if self.client is None else Natural(column=CLIENT_ID_ARRAY),
             test_fraction=self.test_fraction,
+            split_seed=self.test_split_seed,
             seed=seed,
             **options,
         )

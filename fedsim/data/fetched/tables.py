@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, ClassVar
 
@@ -12,7 +12,8 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.data.config import DownloadedDataset
+from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.data.config import DownloadedDataset, SplitSeed
 from fedsim.data.partitioned import (
     Partitioned,
     hold_out_client_test_sets,
@@ -35,6 +36,8 @@ class DownloadedTable(DownloadedDataset):
     """How the rows are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction of the rows that is held out as the global test set, stratified by class."""
+    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
     normalise: Normalization = None
     """How to standardize each feature. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from the
     training set. The default leaves the features unchanged."""
@@ -62,7 +65,8 @@ class DownloadedTable(DownloadedDataset):
         x = np.concatenate([_encode_column(column) for column in columns], axis=1)
         values, numbers = np.unique(classes, return_inverse=True)
         y = numbers.astype(np.int64)
-        train = hold_out_stratified_test_set(y, self.test_fraction, seed)
+        split_seed = seed if self.test_split_seed is None else self.test_split_seed
+        train = hold_out_stratified_test_set(y, self.test_fraction, split_seed)
         partitioned = partition_examples(x, y, self.partition, self.clients, len(values), seed=seed, train=train)
         return normalize_data(hold_out_client_test_sets(partitioned, self.test_per_client, seed), self.normalise)
 

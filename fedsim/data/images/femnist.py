@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
@@ -12,7 +12,8 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.data.config import DatasetConfig
+from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.partitioned import (
     Partitioned,
     assign_test_examples,
@@ -48,6 +49,8 @@ class Femnist(DatasetConfig):
     """The number of writers to use, taken in the order of the files. The default is all."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The share of each writer's images that is held out as the global test set if there is no folder `test`."""
+    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
     normalise: Normalization = None
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
@@ -97,7 +100,8 @@ class Femnist(DatasetConfig):
             test = test_users.x.reshape(-1, 1, _SIDE, _SIDE), test_users.y
             test_owners = find_clients_by_id(test_users.names, users.names)[test_users.user_indices]
         else:
-            train = select_train_indices_per_client(owners, self.test_fraction, seed)
+            split_seed = seed if self.test_split_seed is None else self.test_split_seed
+            train = select_train_indices_per_client(owners, self.test_fraction, split_seed)
             test_owners = np.delete(owners, train)
             owners = owners[train]
         pooled = build_partitioned_dataset(x, users.y, owners, len(users.names), _CLASSES, train=train, test=test)

@@ -17,7 +17,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import FOLDER_SUFFIX, InputPath, resolve_path
 from fedsim.core.config.saved_scenarios import began_before_format, is_loading_saved_scenario
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.data.config import DatasetConfig
+from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.images.folder_layout import (
     ImageListing,
     find_images,
@@ -76,6 +76,8 @@ class ImageFolder(DatasetConfig):
     `domain/class/file`."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The share of each class (or of each client's folder) that is held out if there is no `test_path`."""
+    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
     crop: Literal["random", "center", "none"] = "random"
     """`center` keeps the central square with 7/8 of the shorter side. `random` takes a random resized crop in training
     and the center crop (with masks, the whole image) in evaluation. `none` resizes the whole image."""
@@ -204,6 +206,7 @@ class ImageFolder(DatasetConfig):
             clients=self.clients,
             partition=Natural() if clients else self.partition,
             test_fraction=self.test_fraction,
+            split_seed=self.test_split_seed,
             divisor=1.0,
             seed=seed,
             class_names=np.array(classes),

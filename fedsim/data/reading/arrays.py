@@ -44,6 +44,7 @@ def partition_arrays(
     test_fraction: float,
     divisor: float | None,
     seed: int,
+    split_seed: int | None = None,
     names: Sequence[str] | None = None,
     is_regression: bool = False,
     allow_token_ids: bool = True,
@@ -58,6 +59,7 @@ def partition_arrays(
     source, names : for error messages, the name of the file or function, and the names of all arrays in it.
     test_fraction : the share held out if there is no x_test. It is stratified by client if the partition uses the
         data's client ids, and otherwise by label.
+    split_seed : draws that share instead of `seed`.
     divisor : the features are divided by it. uint8 features need one, even if it is 1.
     is_regression : whether y holds regression targets even if all are whole.
     allow_token_ids : whether int64 features may be token ids. They then stay int64, unless they are divided.
@@ -93,6 +95,7 @@ def partition_arrays(
         )
 
     train = np.arange(len(y))
+    split_seed = seed if split_seed is None else split_seed
     if isinstance(partition, Natural):
         ids = _read_client_ids(source, arrays, partition.column)
         owners = partition.encode_client_ids(ids)
@@ -103,7 +106,7 @@ def partition_arrays(
             )
         clients = count
         if test is None:
-            train = select_train_indices_per_client(owners, test_fraction, seed)
+            train = select_train_indices_per_client(owners, test_fraction, split_seed)
             test_owners = np.delete(owners, train)
             owners = owners[train]
         elif _has_test_client_ids(arrays, partition.column):
@@ -125,9 +128,9 @@ def partition_arrays(
         strata = y if targets.has_single_labels else np.zeros(len(y), np.int64)
         domains = None
         if (by_domain := find_domains(partition)) is not None:
-            train, domains = _split_domains(source, arrays, by_domain, strata, test_fraction, seed)
+            train, domains = _split_domains(source, arrays, by_domain, strata, test_fraction, split_seed)
         elif test is None:
-            train = hold_out_stratified_test_set(strata, test_fraction, seed)
+            train = hold_out_stratified_test_set(strata, test_fraction, split_seed)
         partitioned = partition_examples(
             x,
             y,

@@ -102,21 +102,21 @@ def propose(space: Space, scores: Scores, budget: int) -> list[Point]:
         return space.grid
     if not scores:
         (start,) = space.grid
-        return _take_new(space, {}, [start, *_list_neighbors(space, start, {})], room)
+        return take_new(space, {}, [start, *list_neighbors(space, start, {})], room)
     if all(len(seeds) == 1 for seeds in scores.values()):
-        points = _take_new(space, scores, _list_rungs(space, scores), room)
-        neighbors = (point for center in _rank(scores) for point in _list_neighbors(space, center, scores))
-        points = points or _take_new(space, scores, neighbors, room)
+        points = take_new(space, scores, _list_rungs(space, scores), room)
+        neighbors = (point for center in rank_points(scores) for point in list_neighbors(space, center, scores))
+        points = points or take_new(space, scores, neighbors, room)
         if points:
             return points
     return _choose_repeats(scores, budget - len(scores))
 
 
-def _rank(scores: Scores) -> list[Point]:
+def rank_points(scores: Scores) -> list[Point]:
     return sorted(scores, key=lambda point: rank_scores(scores[point]), reverse=True)
 
 
-def _take_new(space: Space, scores: Scores, points: Iterable[Point], count: int) -> list[Point]:
+def take_new(space: Space, scores: Scores, points: Iterable[Point], count: int) -> list[Point]:
     new: list[Point] = []
     for point in points:
         if len(new) >= count:
@@ -153,7 +153,7 @@ def _list_moves(space: Space) -> Iterator[Move]:
         yield move
 
 
-def _list_neighbors(space: Space, best: Point, scores: Scores) -> list[Point]:
+def list_neighbors(space: Space, best: Point, scores: Scores) -> list[Point]:
     """Return the neighbors that do not lie behind a tried point. Those on an untried side come first."""
     moves = sorted(_list_moves(space), key=lambda move: all(_is_tried(space, scores, best, *s) for s in move.items()))
     moved = [space.move(best, move) for move in moves]
@@ -198,7 +198,7 @@ def _choose_repeats(scores: Scores, repeats: int) -> list[Point]:
     left = repeats - sum(len(seeds) - 1 for seeds in scores.values())
     later = repeats // 3 if left == repeats and repeats >= 6 else 0
     most = max(map(len, scores.values()))
-    finalists = [point for point in _rank(scores) if len(scores[point]) == most and all(map(isfinite, scores[point]))]
+    finalists = [point for point in rank_points(scores) if len(scores[point]) == most and all(map(isfinite, scores[point]))]
     chosen = finalists[: left - later]
     # One point alone has no rival to be compared with.
     return chosen if len(chosen) > 1 else []
