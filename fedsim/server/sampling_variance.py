@@ -4,11 +4,15 @@ S is the cohort, m its size, and p_i the probability that client i takes part. C
 update, where z_i is its delta less any multiple of its stored update. `fedsim.core.update_form` finds these terms.
 
     fixed c_i       sum_S (1 - p_i - g) ||u_i||^2 + g ||sum_S u_i||^2
-    weighted mean   m / (m - 1) sum_S (1 - p_i) c_i^2 ||z_i - z||^2,      z = sum_S u_i / sum_S c_i
+    weighted mean   (m - 1) / m sum_S (1 - p_i) (c_i / (1 - h_i))^2 ||z_i - z||^2
+                    with h_i = c_i / sum_S c_j and z = sum_S h_i z_i
+    selected        sum_S a_i ||u_i||^2 - k sum_(i != j) a_i a_j u_i . u_j,      a_i = 1 - p_i
 
 The first is the estimator of Horvitz and Thompson, and unbiased. Its g is 1 - p_i p_j / P(i and j take part): 0 for
 independent clients, and -(1 - n/N) / (n - 1) if n of N are drawn uniformly, even if some of those then fail. The second
-linearizes the ratio. It is unbiased for equal weights and uniform cohorts, and nearly so otherwise.
+is the jackknife. It is unbiased for equal weights and uniform cohorts, and nearly so otherwise. The third is for fixed
+c_i if the server limits the cohort's size, but g is unknown. Its k makes the estimate right for clients that agree,
+whose update varies only with m: k = (sum_S a_i - Var m) / sum_(i != j) a_i a_j, with Var m from the rounds so far.
 """
 
 from __future__ import annotations
@@ -26,10 +30,13 @@ from fedsim.core.update_form import UpdateForm, UpdateTerms, are_close, classify
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.participation.cohort_resampling import get_uniform_cohort_size
 from fedsim.participation.config import Participation
+from fedsim.participation.processes.uniform import Uniform
+from fedsim.participation.selector import Selection
 from fedsim.server.base import ServerState
 from fedsim.server.steps import AggregationStep, ServerRound
 
 SQUARES, TOTAL, TILTED = (f"{SAMPLING_VARIANCE} {part}" for part in ("squares", "total", "tilted"))
+TILTED_SQUARES, SIZES = f"{TILTED} squares", f"{SAMPLING_VARIANCE} sizes"
 
 
 @dataclass(frozen=True)
@@ -48,10 +55,11 @@ class VarianceReport:
 
 @dataclass(frozen=True)
 class _Asked:
-    """The invited clients' terms and 1 - p_i. `tilt` is (1 - p_i) c_i if that is the same for all of them."""
+    """The invited clients' terms, their 1 - p_i times `leverage`, and that times c_i if it is the same for all."""
 
     terms: UpdateTerms
     absence: Vector
+    leverage: Vector | None = None
     tilt: float | None = None
 
 
@@ -65,18 +73,24 @@ class EstimateSamplingVariance(AggregationStep):
     probabilities : (N,) the p_i, or None to use each client's share of the earlier rounds.
     pairs : g.
     assumption : what the estimate assumes about participation, for the run's summary.
+    is_selected : whether the third estimate applies.
+    jackknife : False takes every h_i in 1 - h_i for 1 / m, as the runs of release 0.6 do.
     """
 
     form: UpdateForm
     probabilities: Vector | None
     pairs: float = 0.0
     assumption: str = ""
+    is_selected: bool = False
+    jackknife: bool = True
 
     def start(self, state: ServerState, population: Population) -> ServerState:
         """Begin to count each client's rounds, if its probability is unknown."""
+        if self.is_selected:
+            state = _store(state, SIZES, np.zeros(3, np.int64))
         if self.probabilities is not None:
             return state
-        return _set_counts(state, np.zeros(population.num_clients, np.int64))
+        return _store(state, SAMPLING_VARIANCE, np.zeros(population.num_clients, np.int64))
 
     def after_ask(self, round: ServerRound) -> None:
         """Request the squared norms, and those sums that the rule's own do not give."""
@@ -86,7 +100,10 @@ class EstimateSamplingVariance(AggregationStep):
         if terms is None:
             return
         absence = 1.0 - self._get_probabilities(round)
-        asked = _Asked(terms, absence)
+        leverage = _compute_leverage(terms.participants.fresh) if self.form == "mean" and self.jackknife else None
+        if leverage is not None:
+            absence = absence * leverage
+        asked = _Asked(terms, absence, leverage)
         if absence.any():
             pairs = self.pairs if self.form == "fixed" else 0.0
             round.step_requests[SQUARES] = SquaredNorms(*_scale(terms.participants, np.sqrt(absence - pairs)))
@@ -95,20 +112,26 @@ class EstimateSamplingVariance(AggregationStep):
             if self.form == "mean":
                 tilts = absence * terms.participants.fresh
                 if tilts.min() == tilts.max():
-                    asked = _Asked(terms, absence, float(tilts[0]))
+                    asked = replace(asked, tilt=float(tilts[0]))
                 else:
                     round.step_requests[TILTED] = LinearSum(*_scale(terms.participants, tilts))
+            if self.is_selected:
+                round.step_requests[TILTED] = LinearSum(*_scale(terms.participants, absence))
+                round.step_requests[TILTED_SQUARES] = SquaredNorms(*_scale(terms.participants, absence))
         round.notes[SAMPLING_VARIANCE] = asked
 
     def after_rule(self, round: ServerRound) -> None:
         """Report the estimate, and count the participants."""
+        if self.is_selected:
+            moments = (round.state.steps or {}).get(SIZES, 0) + len(round.cohort) ** np.arange(3)
+            round.state = _store(round.state, SIZES, moments)
         value = self._estimate(round)
         if value is not None:
             round.reports[SAMPLING_VARIANCE] = VarianceReport(value)
         if self.probabilities is None:
             counts = _get_counts(round.state).copy()
             counts[round.cohort.clients] += 1
-            round.state = _set_counts(round.state, counts)
+            round.state = _store(round.state, SAMPLING_VARIANCE, counts)
 
     def _get_probabilities(self, round: ServerRound) -> Vector:
         invited = round.invited
@@ -131,9 +154,12 @@ class EstimateSamplingVariance(AggregationStep):
         if asked is None or round.coefficients is None:
             return None
         c, absence = asked.terms.participants.fresh, asked.absence
+        correction = 1.0
         if size < len(c):
             replied = round.invited.clients.searchsorted(round.cohort.clients)
             c, absence = c[replied], absence[replied]
+            if asked.leverage is not None:
+                correction = _correct_for_failures(c, absence, asked.leverage[replied])
         # The weights of a mean grow if an invited client fails.
         weight = float(c.sum())
         growth = float(round.coefficients.fresh.sum()) / weight if weight else 1.0
@@ -147,13 +173,48 @@ class EstimateSamplingVariance(AggregationStep):
             square = factor * factor * _dot(total, total)
             product = factor * _dot(round.step_sums[TILTED], total) if asked.tilt is None else asked.tilt * square
             variance += _dot(absence * c, c) * square / (weight * weight) - 2 * product / weight
-            growth *= (size / (size - 1)) ** 0.5
+            growth *= (correction * size / (size - 1)) ** 0.5
+        elif self.is_selected:
+            variance -= _compute_selection_term(round, absence)
         elif self.pairs:
             total, factor = _get_total(round, asked.terms)
             variance += self.pairs * factor * factor * _dot(total, total)
         # The terms cancel if the clients agree.
         rounding = (8 + size + len(round.update) ** 0.5) * float_info.epsilon * squares
         return 0.0 if variance <= max(rounding, 0.0) else growth * growth * variance
+
+
+def _compute_leverage(c: Vector) -> Vector | None:
+    """Return the jackknife's factors relative to those of equal weights, or None if all are 1."""
+    others = c.sum() - c
+    if c.min() == c.max() or not others.all():
+        return None
+    leverage: Vector = np.square((1 - 1 / len(c)) * c.sum() / others)
+    return leverage
+
+
+def _correct_for_failures(c: Vector, absence: Vector, asked: Vector) -> float:
+    """Return the factor from the invited clients' leverages, which the sums have, to those of the participants.
+
+    It is right on average if the clients scatter equally, so that E||z_i - z||^2 is proportional to 1 - 2 h_i + h . h.
+    """
+    shares = c / (c.sum() or 1.0)
+    expected = absence * shares**2 * (1 - 2 * shares + _dot(shares, shares))
+    leverage = _compute_leverage(c)
+    if not expected.sum() > 0 or not asked.all():
+        return 1.0
+    return max(0.0, _dot(expected, (1.0 if leverage is None else leverage) / asked) / float(expected.sum()))
+
+
+def _compute_selection_term(round: ServerRound, absence: Vector) -> float:
+    """Return k sum_(i != j) a_i a_j u_i . u_j."""
+    if np.count_nonzero(absence) < 2:
+        return 0.0
+    rounds, sizes, squared_sizes = (round.state.steps or {})[SIZES].tolist()
+    size_variance = (squared_sizes - sizes * sizes / rounds) / max(1, rounds - 1)
+    total, tilted = float(absence.sum()), round.step_sums[TILTED]
+    k = (total - size_variance) / (total * total - _dot(absence, absence))
+    return float(k * (_dot(tilted, tilted) - round.step_sums[TILTED_SQUARES][0]))
 
 
 def _find_terms(round: ServerRound) -> UpdateTerms | None:
@@ -189,12 +250,18 @@ def _get_counts(state: ServerState) -> Any:
     return (state.steps or {})[SAMPLING_VARIANCE]
 
 
-def _set_counts(state: ServerState, counts: Any) -> ServerState:
-    return replace(state, steps={**(state.steps or {}), SAMPLING_VARIANCE: counts})
+def _store(state: ServerState, name: str, counts: Any) -> ServerState:
+    return replace(state, steps={**(state.steps or {}), name: counts})
 
 
 def plan_estimate(
-    rule: Rule, params: Parameters, population: Population, participation: Participation | None, trial: Cohort
+    rule: Rule,
+    params: Parameters,
+    population: Population,
+    participation: Participation | None,
+    trial: Cohort,
+    *,
+    as_release_0_6: bool = False,
 ) -> EstimateSamplingVariance | str:
     """Return the step for a rule, or the reason why there is none.
 
@@ -212,6 +279,32 @@ def plan_estimate(
         return f"the rule's weights cannot be found without training ({cause})"
     if form is None:
         return "a client's weight depends on the other participants, and not as in a weighted mean"
+    step = _assume_participation(form, population, participation)
+    if isinstance(step, str):
+        return step
+    if as_release_0_6:
+        return replace(step, jackknife=False)
+    limit = _find_size_limit(participation)
+    if form == "mean" or step.pairs or limit is None or limit >= population.num_clients:
+        return step
+    if limit == 1:
+        return "a cohort of one client shows no variance"
+    rates = "observed" if step.probabilities is None else "known"
+    assumption = f"treats cohorts as random samples of up to {limit} clients, at their {rates} rates"
+    return replace(step, is_selected=True, assumption=assumption)
+
+
+def _find_size_limit(participation: Participation | None) -> int | None:
+    selection = participation and participation.select
+    if isinstance(selection, Selection):
+        # A selector that knows its chances draws each client independently.
+        return None if getattr(selection, "knows_chances", False) else selection.size
+    return participation.size if isinstance(participation, Uniform) and participation.modulate is None else None
+
+
+def _assume_participation(
+    form: UpdateForm, population: Population, participation: Participation | None
+) -> EstimateSamplingVariance | str:
     p, count = population.probabilities, population.num_clients
     if p is None or participation is None:
         return EstimateSamplingVariance(form, None, 0.0, "treats clients as independent, at their observed rates")

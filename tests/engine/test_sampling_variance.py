@@ -11,10 +11,11 @@ import pytest
 
 import fedsim
 from fedsim.analysis.frames import read_rounds_csv
-from fedsim.core import Cohort, LinearSum, Population, Reply, Rule, ScenarioError
+from fedsim.core import Cohort, EnvironmentInfo, LinearSum, Population, Reply, Rule, ScenarioError
 from fedsim.core.aggregation_requests import DELTA, ClientBatchVectors
 from fedsim.metrics import Metric, register
 from fedsim.metrics.registry import load_builtin_metrics
+from fedsim.participation.client_selection import ClientSelection
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.server.sampling_variance import plan_estimate
@@ -169,13 +170,98 @@ def test_an_unweighted_mean_is_unbiased_for_uniform_cohorts(rule, size):
     assert expected == pytest.approx(exact, rel=1e-9)
 
 
-def test_a_weighted_mean_follows_its_formula_when_a_client_fails():
+@pytest.mark.parametrize(("invited", "clients"), [([0, 2, 3], [0, 2, 3]), ([0, 1, 2, 3], [0, 3])])
+def test_a_weighted_mean_gets_the_jackknife_also_if_only_two_reply(invited, clients):
     server = Server(FedAvg(weights="examples"), Bernoulli(probabilities=tuple(P)), P)
-    clients = np.array([0, 2, 3])
-    result, deltas = server._train([0, 1, 2, 3], clients)
-    z, w = np.array([*deltas.values()], np.float64), 1.0 + clients
-    squares = ((z - w @ z / w.sum()) ** 2).sum(axis=1)
-    assert result.reports[NAME].value == pytest.approx(3 / 2 * ((1 - P[clients]) * w**2) @ squares / w.sum() ** 2)
+    result, deltas = server._train(invited, clients)
+    z, w, m = np.array([*deltas.values()], np.float64), 1.0 + np.array(clients), len(clients)
+    without = np.array([np.average(np.delete(z, k, 0), 0, np.delete(w, k)) for k in range(m)])
+    squares = ((without - np.average(z, 0, w)) ** 2).sum(axis=1)
+    assert result.reports[NAME].value == pytest.approx((m - 1) / m * (1 - P[clients]) @ squares)
+
+
+def sample_rounds(rule, participation, success=1.0, rounds=600, **options):
+    """Return the estimates of many rounds and the true variance, for 40 clients whose updates never change."""
+    rng = np.random.default_rng(0)
+    deltas = (rng.normal(size=(40, 30)) + 1).astype(np.float32)
+    sizes = np.geomspace(1, 100, 40) if options.pop("graded", True) else np.repeat([100.0, 1.0], [4, 36])
+    weights = sizes if rule.weights == "examples" else np.ones(40)
+    process = participation.process(EnvironmentInfo(seed=0, num_clients=40))
+    p = None if process.probabilities is None else success * process.probabilities
+    population, params = Population(np.ones(40, np.int64), weights / weights.sum(), p), np.zeros(30, np.float32)
+    step = plan_estimate(rule, params, population, participation, Cohort(1, np.zeros(0, np.int64)), **options)
+    strategy = RuleStrategy(rule, population, process.cohort, 1, steps=[step])
+    strategy.initialize_state(params)
+    estimates, updates = [], []
+    for round in range(1, rounds + 1):
+        invited = process.cohort(round)
+        positions = np.flatnonzero(rng.random(len(invited)) < success)
+        clients = invited[positions]
+        batch = ClientBatchVectors({"cohort": positions}, {DELTA: deltas[clients]}, {}, None, clients)
+        replies = []
+        for task in strategy.build_node_training_tasks(round).values():
+            sums = {
+                name: one.build_node_reply(one.add_client_batch(None, batch), 30) for name, one in task.sums.items()
+            }
+            replies.append(Reply(0, round, clients, sums))
+        result = strategy.step(round, replies)
+        if NAME in result.reports:
+            estimates.append(result.reports[NAME].value)
+            updates.append(np.zeros(30) if result.update is None else result.update)
+    return estimates, np.var(updates, axis=0).sum()
+
+
+FIVE = ClientSelection(size=5)
+COHORTS = {
+    "uniform": Uniform(size=5),
+    "independent": Bernoulli(probabilities=0.25),
+    "selected": Bernoulli(probabilities=0.8, select=FIVE),
+    "selected from unequal": Bernoulli(probabilities=tuple(np.linspace(0.9, 0.1, 40)), select=FIVE),
+    "selected from few": Bernoulli(probabilities=0.12, select=FIVE),
+}
+WEIGHTED = {
+    "mean": (FedAvg(weights="examples"), True),
+    "mean with four giants": (FedAvg(weights="examples"), False),
+    "sum": (FedAvg(normalise="population"), True),
+    "weighted sum": (FIXED["population"], True),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("success", [pytest.param(1.0, marks=pytest.mark.full), 0.7])
+@pytest.mark.parametrize(
+    "cohorts", [pytest.param(name, marks=() if name == "selected" else pytest.mark.full) for name in COHORTS]
+)
+@pytest.mark.parametrize(("rule", "graded"), WEIGHTED.values(), ids=WEIGHTED)
+def test_the_mean_over_cohorts_is_near_the_truth_for_sizes_that_differ_a_hundredfold(rule, graded, cohorts, success):
+    estimates, truth = sample_rounds(rule, COHORTS[cohorts], success, graded=graded)
+    assert 0.75 < np.mean(estimates) / truth < 1.33
+
+
+@pytest.mark.parametrize("cohorts", ["uniform", "independent"])
+@pytest.mark.parametrize("rule", [FedAvg(), FedAU(), FedAvg(weights="examples")], ids=["mean", "sum", "weighted"])
+def test_without_selection_only_unequal_weights_change_the_bits_of_release_0_6(rule, cohorts):
+    old, new = (sample_rounds(rule, COHORTS[cohorts], 0.7, 10, as_release_0_6=flag)[0] for flag in (True, False))
+    assert (old == new) == (rule.weights == "uniform")
+
+
+def test_a_selected_cohort_gives_a_sum_the_variance_of_the_equal_mean():
+    rules = FedAvg(), FedAvg(normalise="population")
+    mean, total = (np.mean(sample_rounds(rule, COHORTS["selected"], rounds=30)[0]) for rule in rules)
+    assert total * (40 / 5) ** 2 == pytest.approx(mean, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("participation", "is_marked"),
+    [
+        ({"kind": "markov", "probabilities": 0.8}, False),
+        ({"kind": "bernoulli", "probabilities": 0.7, "modulate": {"kind": "sine"}}, True),
+        ({"kind": "all_of", "processes": [{"kind": "full"}, {"kind": "outage"}]}, True),
+    ],
+)
+def test_correlated_absences_are_marked(participation, is_marked, tmp_path):
+    run = fedsim.run(TOY | {"participation": participation}, out=tmp_path / "run")
+    assert ("unreliable" in run.summary[NAME]) == is_marked
 
 
 def read(run):
@@ -262,9 +348,10 @@ def test_a_stop_condition_on_a_missing_estimate_is_rejected(tmp_path):
         fedsim.run(TOY | {"strategy": {"name": "median"}, "stop": {"metric": NAME, "patience": 2}}, out=tmp_path / "r")
 
 
-def test_a_resumed_run_continues_its_observed_rates(tmp_path):
-    schedule = {"kind": "schedule", "cohorts": [[0, 1, 4], [1, 3], [0, 2, 3]]}
-    scenario = TOY | {"participation": schedule, "strategy": {"name": "fedvarp"}, "checkpoint": {"every": 4}}
+@pytest.mark.parametrize(("name", "select"), [("fedvarp", None), ("fedau", {"size": 3})])
+def test_a_resumed_run_continues_its_observed_rates(name, select, tmp_path):
+    schedule = {"kind": "schedule", "cohorts": [[0, 1, 4], [1, 3], [0, 2, 3]], "select": select}
+    scenario = TOY | {"participation": schedule, "strategy": {"name": name}, "checkpoint": {"every": 4}}
     whole = fedsim.run(scenario, out=tmp_path / "whole")
     fedsim.run(scenario, rounds=4, out=tmp_path / "parts")
     resumed = fedsim.resume(tmp_path / "parts", rounds=8)
