@@ -1,4 +1,4 @@
-"""Measure how close a search of 24 runs comes to an exhaustive grid, beside Optuna and a fixed grid.
+"""Measure how close a pattern search of 24 runs comes to an exhaustive grid, beside Optuna and a fixed grid.
 
     python -m benchmarks.tuning [--cache FILE] [--save]
 
@@ -200,14 +200,14 @@ class Case:
         return self.pick(list(tried))
 
     def search(self, client_lr: float) -> tuple[Rates, str]:
-        """Tune as `tune: {budget: 24}` does, and return the rates and the verdict."""
+        """Tune as `tune: {budget: 24, search: pattern}` does, and return the rates and the verdict."""
 
         def execute(batch: Sequence[PlannedRun]) -> list[RunResult]:
             scores = self.runs.score([run.scenario for run in batch])
-            return [RunResult(Path(), "completed", {"final": {"test_accuracy": score}}) for score in scores]
+            return [RunResult(Path(), "completed", {"final": {"test_accuracy": score}}, curves={}) for score in scores]
 
         start = {"method": self.build((client_lr, self.server_lr))}
-        request = HyperparameterTuningOptions({}, num_seeds=1, budget=BUDGET)
+        request = HyperparameterTuningOptions({}, num_seeds=1, budget=BUDGET, search="pattern")
         progress = TuningProgress(build_tuning_grid(request, start, {"method": ()}, FRESH_SEEDS), last=1)
         run_searches([progress], execute)
         assert len(progress.trials) <= BUDGET
@@ -242,9 +242,9 @@ def measure(runs: Runs) -> str:
     summary = {name: np.mean(rows, axis=0) for name, rows in gaps.items()}
     summary |= {f"mean of all {len(every)}": every.mean(axis=0), "worst": every.min(axis=0)}
     rows = [[name, *(f"{gap:+.1f}" for gap in row)] for name, row in summary.items()]
-    header = ["points above the exhaustive grid", "`tune`", "Optuna's TPE", "fixed 4 by 6 grid"]
+    header = ["points above the exhaustive grid", "pattern search", "Optuna's TPE", "fixed 4 by 6 grid"]
     share = fmean(verdict == "bracketed" for verdict in verdicts)
-    return f"{table(header, rows)}\n\nOf the choices of `tune`, {share:.0%} are bracketed."
+    return f"{table(header, rows)}\n\nOf the choices of the pattern search, {share:.0%} are bracketed."
 
 
 def main() -> None:

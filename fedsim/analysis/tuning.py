@@ -80,7 +80,7 @@ class GridSearchResults:
     budget : the runs that each method could spend on a search. None for a fixed grid.
     open_keys : by method, the keys for which worse values were not tried on both sides of the best.
     metrics : by method, the metric that scored it, if it does not report `metric`.
-    choices : by method, the values that a race chose.
+    choices : by method, the values that were chosen.
     verdicts : by method, a verdict that does not follow from `open_keys`.
     caveats : sentences about the limits of this tuning, which every table repeats.
     """

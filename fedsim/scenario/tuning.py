@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from annotated_types import Ge, Le, MinLen
 
@@ -21,6 +21,9 @@ class Tuning:
     budget: Annotated[int, Ge(1), Le(1000)] | None = field(default=None, metadata=ADDED_LATER)
     """The most training runs that a method gets. A search spends them on `client.lr`, `strategy.server_lr` and the keys
     of `grid` and `entries`. With null, exactly the values of `grid` are tried."""
+    search: Literal["race", "pattern"] | None = field(default=None, metadata=ADDED_LATER)
+    """How the budget is spent. `race` confirms its choice against the starting values on further seeds. `pattern` is
+    the search of release 0.6. With null, a new study races, and a stored one continues as it began."""
     grid: Grid = field(default_factory=dict)
     """Values by dotted key. With a budget, the search starts from their combinations, and from the scenario's values of
     the rates that are not listed. Without one, no entry gets more trials than this grid has."""
@@ -30,7 +33,8 @@ class Tuning:
     seeds: Annotated[int, Ge(1)] = 1
     """The number of seeds for each trial. Every run counts against the budget."""
     metric: Annotated[str, MinLen(1)] | None = None
-    """The metric that chooses. The default is the accuracy, or else the loss."""
+    """The metric that chooses. The default is the accuracy, or else the loss. An entry that does not report the metric
+    is scored by its own default."""
     trials: Mapping[str, Any] = field(default_factory=dict)
     """Settings of the trials alone, by dotted key: {validation: 0.1}."""
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cache
 from hashlib import sha256
 from math import isfinite
 from pathlib import Path
@@ -21,7 +23,7 @@ from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.study_plan import PlanEntry, read_plan, write_plan
 from fedsim.analysis.tuning import GridSearchResults
 from fedsim.core import ScenarioError
-from fedsim.core.config.input_files import HashedInputFile
+from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric
 from fedsim.models.lora import find_lora
@@ -38,11 +40,14 @@ from fedsim.study.run_execution import (
     lock_study_folder,
 )
 from fedsim.study.runner import StudyRunner
+from fedsim.study.search.held_out import SplitFixer
 from fedsim.study.search.optimized_metric import check_metric_is_reported, warn_if_not_measured
-from fedsim.study.search.tuning import TUNING_FOLDER, TuningGrid, build_tuning_grid
-from fedsim.study.search.tuning_options import HyperparameterTuningOptions, read_tuning_request
+from fedsim.study.search.stored_tuning import continue_as, find_earlier_release, note_tuning
+from fedsim.study.search.tuning import TUNING_FOLDER, TuningGrid, build_tuning_grid, free_default_options
+from fedsim.study.search.tuning_options import HyperparameterTuningOptions, list_setting_keys, read_tuning_request
 from fedsim.study.search.tuning_runs import TuningProgress, name_trial, run_searches
 from fedsim.study.seeds import resolve_seeds
+from fedsim.study.stored_runs import find_study_from_older_release
 from fedsim.study.strategy_lists import (
     find_explicitly_set_keys,
     get_compared_methods_by_label,
@@ -144,15 +149,39 @@ def compare(
     tune = tune or read_tuning_request(scenario)
     if tune is None and scenario.card is not None and scenario.card.tune is not None:
         log.warning("card.tune: is ignored by `fedsim compare`; move it to a section `tune`, or use `fedsim reproduce`")
-    study = plan_comparison(scenario, resolve_seeds(seeds, scenario.seed), baseline, target, tune)
-    runs = study.list_runs()
+    compared_seeds = resolve_seeds(seeds, scenario.seed)
+    prefix = f"compare-{slugify(scenario.name)}"
+
+    @cache
+    def plan(release: str | None) -> ComparisonPlan:
+        return plan_comparison(scenario, compared_seeds, baseline, target, tune and continue_as(tune, release))
+
+    runs = plan(None if tune is None else _find_release(out, prefix, plan)).list_runs()
     trials = [run for run in runs if run.trial is not None]
     signals = signals or get_stop_signals()
-    with lock_study_folder(out, f"compare-{slugify(scenario.name)}", runs, initial_runs=trials or None) as folder:
+    with lock_study_folder(out, prefix, runs, initial_runs=trials or None) as folder:
+        study = plan(None if tune is None else find_earlier_release(folder))
         runner = StudyRunner(
             folder, parallel, lanes, overwrite, signals, on_progress, copies=True, preload=REPORT_LIBRARIES
         )
         return write_results(scenario, folder, run_comparison(study, runner, last, extra_metrics, on_result))
+
+
+def _find_release(out: str | Path | None, prefix: str, plan: Callable[[str], ComparisonPlan]) -> str | None:
+    """Return the earlier release that began this tuned comparison, if any. A default folder's name depends on it."""
+    if out is not None:
+        # Opening the folder reports an invalid path.
+        with suppress(OSError, ValueError):
+            return find_earlier_release(resolve_path(out))
+        return None
+    releases = []
+    for folder in Path("runs").glob(f"{prefix}-{'[0-9a-f]' * 8}"):
+        if (release := find_earlier_release(folder)) is not None:
+            with suppress(ScenarioError):
+                trials = [run for run in plan(release).list_runs() if run.trial is not None]
+                if trials and find_study_from_older_release([folder], trials, adds_runs=True):
+                    releases.append(release)
+    return max(releases, default=None)
 
 
 @dataclass(frozen=True)
@@ -202,7 +231,11 @@ def plan_comparison(
     tune: HyperparameterTuningOptions | None,
 ) -> ComparisonPlan:
     """Build and check the scenario of each entry in each setting."""
-    parts = [_plan_setting(setting, seeds, target, tune) for setting in list_settings(scenario)]
+    splits = SplitFixer()
+    parts = [
+        _plan_setting(setting, seeds, target, tune, list_setting_keys(scenario, setting), splits)
+        for setting in list_settings(scenario)
+    ]
     return ComparisonPlan(scenario, seeds, parts, _find_baseline_strategy(baseline, parts[0]), target)
 
 
@@ -271,6 +304,11 @@ def _tune(parts: Sequence[_SettingPlan], runner: StudyRunner, last: int, on_resu
     """Run the trials of all settings in a subfolder of the study, and give each method its best values."""
     searches = {part.setting.name: (part, TuningProgress(part.grid, last)) for part in parts if part.grid is not None}
     in_subfolder = replace(runner, folder=runner.folder / TUNING_FOLDER)
+    grids = [progress.grid for _, progress in searches.values()]
+    if grids:
+        note_tuning(runner.folder, grids[0].request)
+    for caveat in dict.fromkeys(caveat for grid in grids for caveat in grid.caveats):
+        log.warning("tune: %s", caveat)
 
     def execute(runs: Sequence[PlannedRun]) -> list[RunResult]:
         def start(finished: dict[int, RunResult], jobs: JobsByIndex) -> None:
@@ -292,14 +330,19 @@ def _tune(parts: Sequence[_SettingPlan], runner: StudyRunner, last: int, on_resu
     for part, progress in searches.values():
         part.tuning, best = progress.summarize()
         part.scenarios |= best
-        outcomes = (trial.outcome for trial in progress.trials)
+        outcomes = (trial.outcome for trial in progress.trials if trial.run.entry not in part.tuning.metrics)
         warn_if_not_measured(progress.grid.request.name_option("metric"), progress.metric, outcomes)
         for line in part.tuning.summary_lines:
             runner.report(f"{part.setting.name}: {line}" if part.setting.name else line)
 
 
 def _plan_setting(
-    setting: Setting, seeds: Sequence[int], target: TargetMetricValue | None, tune: HyperparameterTuningOptions | None
+    setting: Setting,
+    seeds: Sequence[int],
+    target: TargetMetricValue | None,
+    tune: HyperparameterTuningOptions | None,
+    setting_keys: Sequence[str],
+    splits: SplitFixer,
 ) -> _SettingPlan:
     """Build and check the scenario of each entry in one setting."""
     scenario = setting.scenario
@@ -318,8 +361,15 @@ def _plan_setting(
             raise ScenarioError(f"--target: {problem}")
     grid = None
     if tune is not None:
-        grid = build_tuning_grid(tune, scenarios, find_explicitly_set_keys(scenario, entries), seeds)
-        grid = replace(grid, setting=setting.name)
+        if tune.release is None:
+            scenarios = {label: splits.fix(run) for label, run in scenarios.items()}
+        written = find_explicitly_set_keys(scenario, entries)
+        changed = find_explicitly_set_keys(replace(scenario, origin=None), entries)
+        kept = free_default_options(tune, scenarios, written, changed)
+        grid = build_tuning_grid(tune, scenarios, kept, seeds, () if tune.release else setting_keys)
+        caveats = [caveat for label in grid.searches for caveat in splits.list_caveats(scenarios[label])]
+        caveats += [caveat for search in grid.searches.values() for caveat in search.list_caveats()]
+        grid = replace(grid, setting=setting.name, caveats=tuple(dict.fromkeys(caveats)))
         # The validation split is only for tuning. The compared runs train on all data.
         scenarios = {label: replace(run, validation=None) for label, run in scenarios.items()}
     input_hashes = {label: hash_input_files(run) for label, run in scenarios.items()}

@@ -14,6 +14,7 @@ from time import monotonic
 from typing import Any
 
 from fedsim.analysis.cards.files import read_card_json, write_paper_reproduction_files
+from fedsim.analysis.cards.records import RECORDS_FILE
 from fedsim.analysis.cards.result import PaperReproductionResult
 from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue
 from fedsim.analysis.comparison_files import REPORT_LIBRARIES
@@ -46,7 +47,13 @@ from fedsim.study.cards.provenance import compute_dataset_sha256 as compute_data
 from fedsim.study.compare import ComparisonPlan, list_settings, plan_comparison, run_comparison, write_results
 from fedsim.study.run_execution import open_study_folder
 from fedsim.study.runner import StudyRunner
-from fedsim.study.search.tuning_options import HyperparameterTuningOptions, combine_grids, request_from_section
+from fedsim.study.search.stored_tuning import continue_as, find_earlier_release
+from fedsim.study.search.tuning_options import (
+    HyperparameterTuningOptions,
+    combine_grids,
+    qualify_key,
+    request_from_section,
+)
 from fedsim.study.seeds import resolve_seeds
 from fedsim.study.strategy_lists import get_compared_methods_by_label
 from fedsim.system.process_resources import count_usable_cores
@@ -248,16 +255,18 @@ def reproduce(
     card = _get_scenario_card(plain)
     scenario = add_methods(plain, add, report)
     added = [*get_compared_methods_by_label(scenario)][len(get_compared_methods_by_label(plain)) :]
-    study = plan_card(scenario, seeds, added=added, tune=tune, overrides=overrides)
+    folder = Path("runs", "cards", f"{path.stem}-quick" if quick else path.stem) if out is None else resolve_path(out)
+    file = None if record is None else resolve_path(record)
+    shipped = path.parent / "results" / f"{path.stem}.jsonl" if added and not overwrite else None
+    release = find_earlier_release(folder, filter(None, [folder / RECORDS_FILE, file, shipped]))
+    study = plan_card(scenario, seeds, added=added, tune=tune, overrides=overrides, release=release)
     runs = study.list_runs()
     added_runs = [run for run in runs if run.entry in added]
     card = mark_oracles(card, added_runs, report)
-    folder = Path("runs", "cards", f"{path.stem}-quick" if quick else path.stem) if out is None else resolve_path(out)
-    file = None if record is None else resolve_path(record)
     journal = CardJournal(replace(card, tune=_get_tuning(scenario)), Part.parse(only, runs), folder, file, report)
     journal.data_hashes.compute(scenario, study.seeds[0])  # Missing data are reported first.
-    if added and not overwrite:
-        journal.read_shipped(path.parent / "results" / f"{path.stem}.jsonl")
+    if shipped is not None:
+        journal.read_shipped(shipped)
     runs = study.predict_runs((lambda _: None) if overwrite else journal.look_up, card.last)
     if added and not overwrite:
         journal.explain_quoting([run for run in runs if run.entry not in added])
@@ -312,15 +321,20 @@ def plan_card(
     added: Sequence[str] = (),
     tune: Sequence[str] = (),
     overrides: Overrides = (),
+    release: str | None = None,
 ) -> ComparisonPlan:
-    """Return the comparison that a card runs. The entries in `added` try the grid in `tune`."""
+    """Return the comparison that a card runs. The entries in `added` try the grid in `tune`.
+
+    `release` is the earlier release whose tuning the card continues.
+    """
+    request = _plan_tuning(scenario, added, tune, _list_keys(overrides))
     card = _get_scenario_card(scenario)
     return plan_comparison(
         scenario,
         resolve_seeds(card.seeds if seeds is None else seeds, scenario.seed),
         card.baseline,
         None if card.target is None else TargetMetricValue(card.target.metric, card.target.value),
-        _plan_tuning(scenario, added, tune, _list_keys(overrides)),
+        request and continue_as(request, release),
     )
 
 
@@ -340,7 +354,8 @@ def _plan_tuning(
         grids[label] = default if own is None else combine_grids(own.axes, default, section.budget, "--tune")
     request = replace(request, axes_by_label=grids)
     if own is not None:
-        request = replace(request, locations={})
+        named = dict.fromkeys(added, tuple(map(qualify_key, own.axes)))
+        request = replace(request, locations={}, named_keys={**request.named_keys, **named})
     return request if request.all_axes else None
 
 

@@ -53,6 +53,7 @@ card:
   last: 5
   target: {metric: test_accuracy, value: 0.5}
   tune:
+    search: pattern
     grid: {client.lr: [0.01, 0.0316, 0.1]}
     trials: {validation: 0.1}
   published:

@@ -45,6 +45,7 @@ card:
   target: {metric: test_accuracy, value: 0.97}
   last: 10
   tune:
+    search: pattern
     grid: {client.lr: [0.0464, 0.1, 0.215, 0.464]}
     trials: {validation: 0.1, rounds: 100}
   published:

@@ -73,6 +73,7 @@ card:
   # If fewer than four fifths of a card's choices are bracketed, the budget grows by 8 for all of its methods.
   # `--only tuning` shows that before any test seed runs.
   tune:
+    search: pattern
     budget: 24
     entries:
       FedStale: {strategy.beta: [0.5]}

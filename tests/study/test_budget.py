@@ -175,9 +175,17 @@ def test_budget_tunes_the_rates_that_a_method_accepts_and_its_entry_leaves_free(
     assert [tuple(point.values.values()) for point in grid.points[:2]] == [(0.01, 1), (0.01, 0.01)]
 
 
-def test_axis_of_across_is_not_tuned_and_a_group_gives_the_start():
-    assert list_keys(plan("fedavg", across={"client.lr": [0.1, 1]})) == [RATES[1:]]
-    assert plan("fedavg", across={"speed": [{"name": "fast", "client.lr": 3}]}).points[0].values["client.lr"] == 3
+@pytest.mark.parametrize(
+    ("across", "keys"),
+    [
+        ({"client.lr": [0.1, 1]}, RATES[1:]),
+        ({"speed": [{"name": "fast", "client.lr": 3}]}, RATES[1:]),
+        ({"speed": {"fast": {"client": {"lr": 3}}}}, RATES[1:]),
+        ({"speed": [{"name": "long", "client": {"local_steps": 9}}, {"name": "fast", "client.lr": 3}]}, RATES),
+    ],
+)
+def test_rate_that_a_setting_fixes_is_not_tuned(across, keys):
+    assert list_keys(plan("fedavg", across=across)) == [keys]
 
 
 @pytest.mark.parametrize(("entry", "is_tuned"), [({"name": "fedstale", "beta": 0.5}, False), (FedStale(), True)])
@@ -185,6 +193,24 @@ def test_option_written_at_its_default_is_not_tuned(entry, is_tuned):
     other = {"name": "other", "strategy": {"name": "fedstale"}}
     grid = plan([other, entry], ["strategy.beta=0.1,0.9"], tune=None)
     assert ("fedstale" in grid.searches) == is_tuned
+
+
+@pytest.mark.parametrize(
+    ("other", "tune"),
+    [
+        ("fedavg", {"grid": {"strategy.beta": [0.2, 0.9]}}),
+        ("fedavg", {"grid": {"client.lr": [0.1], RATES[1]: [1, 2]}, "entries": {"fedstale": {"beta": [0.2, 0.9]}}}),
+        ({"name": "other", "strategy": "fedstale"}, {"budget": 4, "entries": {"fedstale": {"beta": [0.2, 0.9]}}}),
+    ],
+)
+def test_option_written_at_its_default_is_tuned_if_the_request_can_mean_nothing_else(other, tune):
+    grid = plan(compare=[other, {"name": "fedstale", "beta": 0.5}], tune=tune)
+    assert grid.searches["fedstale"].grid["strategy.beta"] == (0.2, 0.9)
+
+
+def test_option_changed_from_its_default_is_never_tuned():
+    with pytest.raises(ScenarioError, match=r"strategy\.beta"):
+        plan("fedavg,fedstale:beta=0.3", ["strategy.beta=0.2,0.9"])
 
 
 @pytest.mark.parametrize(

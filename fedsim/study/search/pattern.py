@@ -1,4 +1,4 @@
-"""The search behind `tune.budget`: a pattern search on a logarithmic scale.
+"""`tune.search: pattern`, a pattern search on a logarithmic scale. Stored studies need it to stay as it is.
 
 `propose` is a pure function of the scores so far, so a search replays from stored runs and does not depend on how
 they are executed. It has four stages:
@@ -113,10 +113,12 @@ def propose(space: Space, scores: Scores, budget: int) -> list[Point]:
 
 
 def rank_points(scores: Scores) -> list[Point]:
+    """Return the points, the best first."""
     return sorted(scores, key=lambda point: rank_scores(scores[point]), reverse=True)
 
 
 def take_new(space: Space, scores: Scores, points: Iterable[Point], count: int) -> list[Point]:
+    """Return the first `count` valid points that have not been tried."""
     new: list[Point] = []
     for point in points:
         if len(new) >= count:
@@ -198,7 +200,9 @@ def _choose_repeats(scores: Scores, repeats: int) -> list[Point]:
     left = repeats - sum(len(seeds) - 1 for seeds in scores.values())
     later = repeats // 3 if left == repeats and repeats >= 6 else 0
     most = max(map(len, scores.values()))
-    finalists = [point for point in rank_points(scores) if len(scores[point]) == most and all(map(isfinite, scores[point]))]
+    finalists = [
+        point for point in rank_points(scores) if len(scores[point]) == most and all(map(isfinite, scores[point]))
+    ]
     chosen = finalists[: left - later]
     # One point alone has no rival to be compared with.
     return chosen if len(chosen) > 1 else []

@@ -6,7 +6,7 @@ The comparison then trains each method with its best values on all training data
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, is_dataclass, replace
 from functools import cached_property
 from itertools import islice
@@ -23,8 +23,10 @@ from fedsim.scenario.error_messages import did_you_mean, format_value
 from fedsim.scenario.loading import MAX_RUNS
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
 from fedsim.study.run_execution import PlannedRun
+from fedsim.study.search import pattern, race
+from fedsim.study.search.held_out import SPLIT_SEED
 from fedsim.study.search.optimized_metric import remove_early_stopping_target
-from fedsim.study.search.pattern import Axis, Point, Space, propose
+from fedsim.study.search.pattern import Axis, Point, Scores, Space
 from fedsim.study.search.tuning_options import RATES, CandidateValues, HyperparameterTuningOptions
 
 TUNING_FOLDER = "tuning"
@@ -35,6 +37,7 @@ TUNING_SEED_OFFSET = 100_000
 """The offset of the tuning seeds from the scenario's seed. A comparison has at most this many seeds."""
 TUNABLE_SECTIONS = ("strategy", "client", "uplink", "memory")
 """The sections that can be tuned per method. All others describe the setting, which the methods share."""
+FIXED_BY_SETTING = "the setting under `across` fixes it"
 
 
 @dataclass(frozen=True)
@@ -82,10 +85,26 @@ class MethodSearch:
             values = self.name_values(point)
             # The values come last, so that a whole section under `trials` cannot replace them.
             tried = override(self._scenario, [*self._trial.items(), *values.items()])
+            split = getattr(self._scenario.data, "test_split_seed", None)
+            if split is not None and getattr(tried.data, "test_split_seed", split) is None:
+                tried = override(tried, [(SPLIT_SEED, split)])
             name = f"{self._scenario.name}, {format_settings(values)}"[:200]
             tried = replace(tried, name=name, stop=remove_early_stopping_target(tried.stop))
             self._candidates[point] = TuningCandidate(self.label, values, tried, self._scenario)
         return self._candidates[point]
+
+    def list_caveats(self) -> Iterator[str]:
+        """Yield a sentence for each way in which `tune.trials` misleads the search."""
+        trial, whole = self.build_candidate(self.space.grid[0]).tuning_scenario, self._scenario
+        for key in ("client.schedule", "strategy.server_schedule"):
+            length = _get_by_dotted_key(trial, f"{key}.rounds")
+            if trial.rounds < min(length or 0, whole.rounds):
+                yield (
+                    f"The trials end after {trial.rounds} of the {length} rounds of `{key}`, before its rate has "
+                    f"decayed; shorten `{key}.rounds` under `tune.trials` too."
+                )
+        if getattr(trial.data, "test_fraction", None) != getattr(whole.data, "test_fraction", None):
+            yield "The trials have another `data.test_fraction`, so tuning may have met test examples."
 
     def _is_valid(self, point: Point) -> bool:
         try:
@@ -142,6 +161,7 @@ class TuningGrid:
     searches: Mapping[str, MethodSearch]
     skip_reasons: Mapping[tuple[str, str], str]
     setting: str = ""
+    caveats: tuple[str, ...] = ()
 
     @property
     def num_trials(self) -> int | None:
@@ -164,11 +184,20 @@ class TuningGrid:
         """The runs that are known before any has ended."""
         return [run for _, run in self.plan_first_batch()]
 
+    def propose(self, label: str, scores: Scores, scale: race.Scale) -> list[Point]:
+        """Return a method's next points."""
+        space = self.searches[label].space
+        if self.num_trials is None:
+            return [] if scores else space.grid
+        if self.request.races:
+            return race.propose(space, scores, self.num_trials, scale)
+        return pattern.propose(space, scores, self.num_trials)
+
     def plan_first_batch(self) -> list[tuple[Point, PlannedRun]]:
         """Return the first runs of all methods, ordered by seed."""
         batch = []
-        for label, search in self.searches.items():
-            points = search.space.grid if self.num_trials is None else propose(search.space, {}, self.num_trials)
+        for label in self.searches:
+            points = self.propose(label, {}, race.Scale())
             batch += [(point, run) for point in points for run in self.plan_trial(label, point, 0)]
         return sorted(batch, key=lambda pair: self.seeds.index(pair[1].scenario.seed))
 
@@ -194,6 +223,7 @@ def build_tuning_grid(
     scenarios: Mapping[str, Scenario],
     explicit_keys: Mapping[str, Sequence[str]],
     seeds: Sequence[int],
+    setting_keys: Collection[str] = (),
 ) -> TuningGrid:
     """Plan the search of each method of a comparison, and check its starting values.
 
@@ -203,12 +233,13 @@ def build_tuning_grid(
     scenarios : the scenario of each method, by label.
     explicit_keys : the dotted keys that each method sets explicitly. They are not tuned for that method.
     seeds : the comparison's seeds, which tuning avoids.
+    setting_keys : the dotted keys that the setting under `across` fixes for all methods.
 
     Raises
     ------
     ScenarioError : a key exists in none of the methods, or some values are invalid. All problems are reported together.
     """
-    grids, skip_reasons = _choose_grids(request, scenarios, explicit_keys)
+    grids, skip_reasons = _choose_grids(request, scenarios, explicit_keys, setting_keys)
     _check_number_of_runs(request, grids)
     _reject_tuned_trial_keys(request, grids)
     first = next(iter(scenarios.values()))
@@ -237,8 +268,37 @@ def build_tuning_grid(
     return TuningGrid(request, validation, tuple(islice(fresh, count)), searches, skip_reasons)
 
 
+def free_default_options(
+    request: HyperparameterTuningOptions,
+    scenarios: Mapping[str, Scenario],
+    written: Mapping[str, Sequence[str]],
+    changed: Mapping[str, Sequence[str]],
+) -> dict[str, list[str]]:
+    """Return the keys that each entry keeps, given those that it writes, and those that it changes from the default.
+
+    An option at its default is tuned if the request can mean nothing else: it names the entry, or no other entry
+    leaves the option free.
+    """
+
+    def is_free(label: str, key: str) -> bool:
+        is_written = any(_are_scenario_keys_equal_or_nested(key, own) for own in written[label])
+        return not is_written and not _config_lacks_key(scenarios[label], key)
+
+    unclaimed = [key for key in request.axes if not any(is_free(label, key) for label in scenarios)]
+    kept = {}
+    for label, keys in written.items():
+        named = [key for key in request.named_keys.get(label, ()) if request.release is None or key not in request.axes]
+        freed = keys if request.release == "0.5" else [*unclaimed, *named]
+        others = [key for key in keys if not any(_are_scenario_keys_equal_or_nested(key, free) for free in freed)]
+        kept[label] = [*changed[label], *others]
+    return kept
+
+
 def _choose_grids(
-    request: HyperparameterTuningOptions, scenarios: Mapping[str, Scenario], explicit_keys: Mapping[str, Sequence[str]]
+    request: HyperparameterTuningOptions,
+    scenarios: Mapping[str, Scenario],
+    explicit_keys: Mapping[str, Sequence[str]],
+    setting_keys: Collection[str],
 ) -> tuple[dict[str, CandidateValues], dict[tuple[str, str], str]]:
     """Return each method's keys with their starting values, and by (method, key) why the others are not tuned."""
     grids: dict[str, CandidateValues] = {}
@@ -250,6 +310,8 @@ def _choose_grids(
                 skip_reasons[label, key] = "it has no such option"
             elif any(_are_scenario_keys_equal_or_nested(key, explicit) for explicit in explicit_keys[label]):
                 skip_reasons[label, key] = "the entry sets it explicitly"
+            elif replace_key_aliases(key) in map(replace_key_aliases, setting_keys):
+                skip_reasons[label, key] = FIXED_BY_SETTING
             elif values:
                 grid[key] = _reject_duplicates(request, key, values)
             elif (rate := _get_by_dotted_key(scenario, key)) and is_scenario_valid_with_value(scenario, key, rate / 2):
@@ -333,7 +395,7 @@ def _reject_untunable_keys(
         if key.split(".")[0] not in TUNABLE_SECTIONS or not section:
             hint = did_you_mean(key.split(".")[0], TUNABLE_SECTIONS)
             problems.append(f"{option}: only keys under {', '.join(TUNABLE_SECTIONS)} can be tuned{hint}")
-        elif all((label, key) in skip_reasons for label in scenarios):
+        elif all(skip_reasons.get((label, key)) not in (None, FIXED_BY_SETTING) for label in scenarios):
             lacking = [_config_lacks_key(scenario, key) for scenario in scenarios.values()]
             if all(lacking):
                 holders = (_get_by_dotted_key(scenario, section) for scenario in scenarios.values())

@@ -11,11 +11,20 @@ from typing import Any, SupportsIndex
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import explain_unrankable_metric
 from fedsim.scenario import Scenario, convert_to_yaml_value, parse_yaml_text
+from fedsim.scenario.across import parse_axes
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.error_messages import did_you_mean, format_value
 from fedsim.scenario.raw_scenario import build_error_at_location
+from fedsim.scenario.scenario import Setting
 from fedsim.scenario.tuning import Tuning
-from fedsim.scenario.yaml_tree import SourceLocation, find_yaml_node_or_ancestor
+from fedsim.scenario.validation import ValidationContext
+from fedsim.scenario.yaml_tree import (
+    MappingNode,
+    Node,
+    SourceLocation,
+    find_yaml_node_at_path,
+    find_yaml_node_or_ancestor,
+)
 from fedsim.study.strategy_lists import get_compared_methods_by_label
 
 RATES = ("client.lr", "strategy.server_lr")
@@ -37,6 +46,16 @@ class HyperparameterTuningOptions:
     fixed_keys: tuple[str, ...] = ()
     locations: Mapping[str, tuple[str, SourceLocation] | None] = field(default_factory=dict)
     """Where a section names each tuned key and `metric`. The empty key stands for the whole section."""
+    search: str | None = None
+    release: str | None = None
+    """The earlier release that began the study, and whose rules it keeps. See `stored_tuning.py`."""
+    named_keys: Mapping[str, Collection[str]] = field(default_factory=dict)
+    """The keys that the user lists for a single entry, by its label."""
+
+    @property
+    def races(self) -> bool:
+        """Whether the search is that of `race.py`."""
+        return self.budget is not None and self.search != "pattern" and self.release is None
 
     @property
     def all_axes(self) -> CandidateValues:
@@ -157,9 +176,11 @@ def request_from_section(
     locations: dict[str, tuple[str, SourceLocation] | None] = {"": locate(), "metric": locate("metric")}
     locations |= {key: locate("grid", key) for key in section.grid}
     grids = {}
+    named = {}
     for name, own in section.entries.items():
         if (label := _find_entry(scenario, name, locate("entries", name))) is None:
             continue
+        named[label] = [*map(qualify_key, own)]
         for key in own:
             locations.setdefault(qualify_key(key), locate("entries", name, key))
         grids[label] = free(combine_grids(own, section.grid, section.budget, f"{path}.entries.{name}"))
@@ -172,6 +193,8 @@ def request_from_section(
         budget=section.budget,
         fixed_keys=tuple(fixed),
         locations=locations,
+        search=section.search,
+        named_keys=named,
     )
 
 
@@ -221,3 +244,19 @@ def qualify_key(key: str) -> str:
     # A plugin's option `tune` is older than the section.
     is_section = key != "tune" and key.partition(".")[0] in get_config_keys(Scenario)
     return key if is_section else f"strategy.{key}"
+
+
+def list_setting_keys(scenario: Scenario, setting: Setting) -> list[str]:
+    """Return the dotted keys to which a setting under `across` gives a value."""
+    section = scenario.origin and find_yaml_node_at_path(scenario.origin.tree, ("across",))
+    if not isinstance(section, MappingNode):
+        return []
+
+    def flatten(key: str, node: Node) -> list[str]:
+        if not isinstance(node, MappingNode):
+            return [key]
+        return [leaf for name, entry in node.entries.items() for leaf in flatten(f"{key}.{name}", entry.node)]
+
+    axes = parse_axes(section, get_config_keys(Scenario), ValidationContext())
+    chosen = [choice for axis, choices in axes.items() for choice in choices if choice.name == setting.values.get(axis)]
+    return [leaf for choice in chosen for key, node in choice.overrides.items() for leaf in flatten(key, node)]

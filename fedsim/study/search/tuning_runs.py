@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from math import nan
+from dataclasses import dataclass, field, replace
+from math import isnan, nan
+from statistics import fmean
 
 import numpy as np
 
@@ -12,25 +13,53 @@ from fedsim.analysis.frames import load_runs
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.run_set import get_global_model_metric
 from fedsim.analysis.tables import format_settings
-from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult, rank_scores
+from fedsim.analysis.tuning import NOT_LEARNED, GridSearchResults, TuningCandidateResult
 from fedsim.core import FedsimError
-from fedsim.metrics.registry import MAIN_METRICS, higher_is_better
+from fedsim.metrics.registry import MAIN_METRICS, get_metric_bounds, higher_is_better
 from fedsim.scenario import Scenario
 from fedsim.study.run_execution import PlannedRun
-from fedsim.study.search.pattern import Point, find_open_axes, propose
-from fedsim.study.search.tuning import TuningGrid
+from fedsim.study.search import race
+from fedsim.study.search.pattern import Point, find_open_axes, rank_points
+from fedsim.study.search.tuning import TuningCandidate, TuningGrid
 
 Execute = Callable[[Sequence[PlannedRun]], Sequence[RunResult]]
+RACE_EVALUATIONS = 5
+"""A race averages up to this many evaluations, from the second half of a trial."""
 
 
 @dataclass
 class Trial:
-    """One run of a search. `values` are its final values of each metric that has been read."""
+    """One run of a search."""
 
     point: Point
     run: PlannedRun
     outcome: RunResult
-    values: dict[str, list[float]] = field(default_factory=dict)
+    _curves: dict[str, dict[int, float]] = field(default_factory=dict)
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether the run was trained, and did not diverge."""
+        return not self.outcome.exit_code and self.outcome.status != NOT_RUN
+
+    def _resolve(self, metric: str) -> str:
+        return metric if metric in self.outcome.final else get_global_model_metric(metric)
+
+    def read_curve(self, metric: str) -> dict[int, float]:
+        """Return a metric's values by round."""
+        if metric not in self._curves:
+            name = self._resolve(metric)
+            rows = load_runs([self.outcome], [name])
+            rows = rows[rows["metric"] == name].sort_values("round")
+            self._curves[metric] = dict(zip(rows["round"].tolist(), rows["value"].tolist(), strict=True))
+        return self._curves[metric]
+
+    def read_last(self, metric: str, count: int, after: int = 0) -> list[float]:
+        """Return the last values after a round, or none if the run did not finish."""
+        if not self.has_finished:
+            return []
+        if count == 1 and self._resolve(metric) in self.outcome.final:
+            return [float(self.outcome.final[self._resolve(metric)])]
+        return [value for round, value in self.read_curve(metric).items() if round > after][-count:]
 
 
 @dataclass
@@ -58,10 +87,10 @@ class TuningProgress:
         if self.grid.num_trials is None:
             return []
         batch = []
-        for label, search in self.grid.searches.items():
+        for label in self.grid.searches:
             if label not in self.unfinished:
                 scores = self._read_scores(label)
-                for point in propose(search.space, scores, self.grid.num_trials):
+                for point in self.grid.propose(label, scores, self._read_scale(label)):
                     batch += [(point, run) for run in self.grid.plan_trial(label, point, len(scores.get(point, ())))]
         return sorted(batch, key=lambda pair: pair[1].scenario.seed)
 
@@ -72,59 +101,98 @@ class TuningProgress:
                 groups.setdefault(trial.point, []).append(trial)
         return groups
 
-    def _read_values(self, trials: Sequence[Trial]) -> tuple[float, ...]:
-        metric = self.metric
-        for trial in trials:
-            if metric not in trial.values:
-                trial.values[metric] = _read_final_metric_values(trial.outcome, metric, self.last)
-        return tuple(float(np.mean(trial.values[metric])) if trial.values[metric] else nan for trial in trials)
+    def _list_finished(self, label: str) -> list[Trial]:
+        return [trial for trial in self.trials if trial.run.entry == label and trial.has_finished]
+
+    def _choose_metric(self, label: str) -> str:
+        """Return `metric`, or the method's own default if it does not report that."""
+        metric, own = self.metric, self._list_finished(label)
+        if self.grid.request.release or not own or any(trial.read_last(metric, 1) for trial in own):
+            return metric
+        return _choose_default_tuning_metric([trial.outcome for trial in own])
+
+    def _read_scale(self, label: str) -> race.Scale:
+        metric, own = self._choose_metric(label), self._list_finished(label)
+        # Fine-tuning trains a personal model even in round 0.
+        is_trained = metric.startswith("personal_") and any(trial.run.scenario.personal_epochs for trial in own)
+        untrained = own[0].read_curve(metric).get(0, nan) if own and not is_trained else nan
+        low, high = get_metric_bounds(metric)
+        return race.Scale(untrained, high) if higher_is_better(metric) else race.Scale(-untrained, -low)
+
+    def _read_averaged(self, trial: Trial, metric: str) -> list[float]:
+        late = []
+        if self.grid.request.races and self.last == 1:
+            late = trial.read_last(metric, RACE_EVALUATIONS, after=trial.outcome.summary.get("rounds", 0) // 2)
+        return late or trial.read_last(metric, self.last)
+
+    def _read_values(self, trials: Sequence[Trial], metric: str) -> tuple[float, ...]:
+        return tuple(float(np.mean(self._read_averaged(trial, metric) or nan)) for trial in trials)
+
+    def _has_learned(self, label: str, trials: Sequence[Trial]) -> bool:
+        """Return False if the trials are known to score no better than their untrained models."""
+        metric, scale = self._choose_metric(label), self._read_scale(label)
+        if isnan(scale.untrained) or not all(trial.has_finished for trial in trials):
+            return True
+        sign = 1 if higher_is_better(metric) else -1
+        scale = replace(scale, untrained=sign * fmean(trial.read_curve(metric).get(0, nan) for trial in trials))
+        # A model that predicts one class beats a random one by a few points. A loss may have a high floor instead.
+        margin = race.CHANCE if scale.perfect == 1 else 0.0
+        return not scale.measure_progress(sign * fmean(self._read_values(trials, metric))) <= margin
 
     def _read_scores(self, label: str) -> dict[Point, list[float]]:
         """Return the scores as the search sees them: higher is better, and the seeds of one trial are averaged."""
-        sign = 1 if higher_is_better(self.metric) else -1
+        metric = self._choose_metric(label)
+        sign = 1 if higher_is_better(metric) else -1
         width = self.grid.request.num_seeds
         scores = {}
         for point, trials in self._group_trials(label).items():
-            values = self._read_values(trials)
+            values = self._read_values(trials, metric)
             scores[point] = [sign * sum(values[k : k + width]) / width for k in range(0, len(values), width)]
         return scores
 
     def summarize(self) -> tuple[GridSearchResults, dict[str, Scenario]]:
         """Return the results, and each method's scenario with its best values."""
-        grid, metric = self.grid, self.metric
-        sign = 1 if higher_is_better(metric) else -1
+        grid = self.grid
         tried: list[TuningCandidateResult] = []
-        chosen: dict[str, Scenario] = {}
+        chosen: dict[str, TuningCandidate] = {}
         open_keys: dict[str, tuple[str, ...]] = {}
+        verdicts = {}
+        metrics = {label: self._choose_metric(label) for label in grid.searches}
         for label, search in grid.searches.items():
             if label in self.unfinished:
                 continue
+            groups, scores = self._group_trials(label), self._read_scores(label)
+            sign = 1 if higher_is_better(metrics[label]) else -1
             results = {}
-            for point, trials in self._group_trials(label).items():
+            for point, trials in groups.items():
                 runs = tuple(str(trial.outcome.summary.get("run", "")) for trial in trials)
-                results[point] = TuningCandidateResult(
-                    label, search.name_values(point), self._read_values(trials), runs
-                )
-            best = max(results, key=lambda point: rank_scores([sign * value for value in results[point].results]))
-            tried += results.values()
-            chosen[label] = search.build_candidate(best).comparison_scenario
-            open_keys[label] = tuple(
-                search.keys[k] for k in find_open_axes(search.space, self._read_scores(label), best)
-            )
-        counts = [len(trial.values[metric]) for trial in self.trials if trial.values.get(metric)]
+                values = self._read_values(trials, metrics[label])
+                results[point] = [sign * value for value in values]
+                tried.append(TuningCandidateResult(label, search.name_values(point), values, runs))
+            best = race.choose(search.space, scores) if grid.request.races else rank_points(results)[0]
+            chosen[label] = search.build_candidate(best)
+            open_keys[label] = tuple(search.keys[k] for k in find_open_axes(search.space, scores, best))
+            if not self._has_learned(label, groups[best]):
+                verdicts[label] = NOT_LEARNED
+        counts = (len(self._read_averaged(trial, metrics[trial.run.entry])) for trial in self.trials)
+        averaged = min(filter(None, counts), default=self.last)
         summary = GridSearchResults(
-            metric=metric,
+            metric=self.metric,
             validation_fraction=grid.validation_fraction,
             axes=grid.tuned_axes,
             seeds=grid.seeds[: max((len(point.results) for point in tried), default=grid.request.num_seeds)],
             grid_points=tuple(tried),
             skip_reasons=grid.skip_reasons,
-            last=self.last,
-            num_averaged=min(counts, default=self.last),
+            last=max(self.last, averaged),
+            num_averaged=averaged,
             budget=grid.request.budget,
             open_keys=open_keys,
+            metrics={label: metric for label, metric in metrics.items() if metric != self.metric},
+            choices={label: candidate.values for label, candidate in chosen.items()},
+            verdicts=verdicts,
+            caveats=grid.caveats,
         )
-        return summary, chosen
+        return summary, {label: candidate.comparison_scenario for label, candidate in chosen.items()}
 
 
 def run_searches(settings: Sequence[TuningProgress], execute: Execute) -> None:
@@ -171,19 +239,3 @@ def _choose_default_tuning_metric(outcomes: Sequence[RunResult]) -> str:
         return personal
     reported = {name for outcome in outcomes for name in outcome.final}
     return next((name for name in MAIN_METRICS if name in reported), MAIN_METRICS[0])
-
-
-def _read_final_metric_values(outcome: RunResult, metric: str, last: int) -> list[float]:
-    """Return a metric's values at the final evaluations of a run, or an empty list if the run did not finish.
-
-    `last` is the number of evaluations to return.
-    """
-    if outcome.exit_code or outcome.status == NOT_RUN:
-        return []
-    metric = metric if metric in outcome.final else get_global_model_metric(metric)
-    if last == 1 and metric in outcome.final:
-        return [float(outcome.final[metric])]
-    rows = load_runs([outcome], [metric])
-    # Round 0 evaluates the untrained model, which does not depend on the tuned values.
-    values = rows[(rows["metric"] == metric) & (rows["round"] > 0)].sort_values("round")["value"]
-    return [float(value) for value in values.tail(last)]

@@ -1,0 +1,74 @@
+"""Keep the test examples of a tuned comparison out of its trials, and say where that is impossible."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from hashlib import sha256
+
+import numpy as np
+
+from fedsim.core import FedsimError
+from fedsim.core.config.input_files import resolve_path
+from fedsim.data.hub import Hub
+from fedsim.data.images.femnist import Femnist
+from fedsim.data.lazy import LazyArray
+from fedsim.data.npz import Npz
+from fedsim.data.plugin import CustomData
+from fedsim.data.reading.leaf import list_json_files
+from fedsim.data.reading.npz_headers import read_array_headers
+from fedsim.scenario import Scenario, override
+
+SPLIT_SEED = "data.test_split_seed"
+
+
+class SplitFixer:
+    """Gives all seeds of a scenario the test set of its own seed."""
+
+    def __init__(self) -> None:
+        self._hashes: dict[tuple[str, int], bytes] = {}
+
+    def fix(self, scenario: Scenario) -> Scenario:
+        """Set `data.test_split_seed` if it matters. Data with a test set of their own keep their hash."""
+        return override(scenario, [(SPLIT_SEED, scenario.seed)]) if self._splits_by_seed(scenario) else scenario
+
+    def _splits_by_seed(self, scenario: Scenario) -> bool:
+        data = scenario.data
+        is_users_option = any(option.name == "test_split_seed" for option in getattr(data, "passed", ()))
+        if getattr(data, "test_split_seed", 0) is not None or is_users_option:
+            return False
+        if isinstance(data, CustomData):
+            other = replace(data, test_split_seed=scenario.seed ^ 1)
+            return self._differ(scenario, replace(scenario, data=other))
+        if isinstance(data, Npz):
+            return "x_test" not in read_array_headers(resolve_path(data.path, scenario.folder))
+        if isinstance(data, Femnist):
+            return not list_json_files(resolve_path(data.path, scenario.folder) / "test")
+        return (data.test if isinstance(data, Hub) else getattr(data, "test_path", None)) is None
+
+    def list_caveats(self, scenario: Scenario) -> Iterator[str]:
+        """Yield a sentence for each kind of held-out data that the trials may have met."""
+        is_custom = isinstance(scenario.data, CustomData)
+        if self._splits_by_seed(scenario) or (
+            is_custom and self._differ(scenario, replace(scenario, seed=scenario.seed ^ 1))
+        ):
+            yield "The test set changes with the seed, so tuning may have met test examples."
+        if getattr(scenario.data, "test_per_client", None):
+            yield "Each seed redraws the clients' own test sets (`test_per_client`), so tuning met examples of those."
+        if scenario.evaluate.held_out is not None:
+            yield "Each seed redraws the held-out clients (`evaluate.held_out`), so tuning met examples of those."
+
+    def _differ(self, one: Scenario, other: Scenario) -> bool:
+        """Compare two test sets of a custom dataset. Only its result shows whether it has one, or uses the seed."""
+        try:
+            return self._hash_test_set(one) != self._hash_test_set(other)
+        except FedsimError:  # The runs report it, unless their machines have the data.
+            return True
+
+    def _hash_test_set(self, scenario: Scenario) -> bytes:
+        key = repr(scenario.data), scenario.seed
+        if key not in self._hashes:
+            test = scenario.data.load(scenario.seed, scenario.folder).test
+            x = () if test is None else test.x
+            self._hashes[key] = sha256(np.asarray(x.rows if isinstance(x, LazyArray) else x).tobytes()).digest()
+        return self._hashes[key]

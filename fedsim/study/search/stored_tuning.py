@@ -1,0 +1,71 @@
+"""Find out how a stored study was tuned, so that repeating it trains nothing again.
+
+Releases up to 0.6 used the pattern search, let each seed split off another test set, scored all methods by one metric,
+and tuned the rates of named settings. Release 0.5 also tuned every option that an entry wrote at its default.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from fedsim.analysis.cards.records import read_records
+from fedsim.core.file_formats import KEY, VersionedFormat
+from fedsim.engine.run.folder import METADATA_ERRORS
+from fedsim.study.search.tuning import TUNING_FOLDER
+from fedsim.study.search.tuning_options import HyperparameterTuningOptions
+from fedsim.study.stored_runs import list_stored_runs
+from fedsim.system.files import atomic_write
+
+log = logging.getLogger(__name__)
+
+# The runs do not tell for good: a study may hold copies of older runs, and an old study gains new ones.
+TUNING_FILE = ".tuning.json"
+TUNING_FORMAT = VersionedFormat("tuning")
+
+
+def _read_note(folder: Path) -> dict[str, str | None]:
+    path = folder / TUNING_FOLDER / TUNING_FILE
+    with suppress(*METADATA_ERRORS):
+        note = TUNING_FORMAT.upgrade(json.loads(path.read_bytes()), path)
+        return {"release": note["release"], "search": note["search"]}
+    trials = list_stored_runs(folder / TUNING_FOLDER)
+    formats = [run.metadata.first_format for run in (*trials, *list_stored_runs(folder))] if trials else []
+    if earlier := [number for number in formats if number < 6]:
+        return {"release": "0.6" if max(earlier) == 5 else "0.5", "search": "pattern"}
+    return {}
+
+
+def find_earlier_release(folder: Path, record_files: Iterable[Path] = ()) -> str | None:
+    """Return "0.5" or "0.6" if the tuning in a folder, or in a card's records, follows that release."""
+    if note := _read_note(folder):
+        return note["release"]
+    trials = (record for file in record_files for record in read_records(file).values() if record.trial is not None)
+    releases = {str(record.summary.get("versions", {}).get("fedsim")).rpartition(".")[0] for record in trials}
+    return max(releases & {"0.5", "0.6"}, default=None)
+
+
+def continue_as(request: HyperparameterTuningOptions, release: str | None) -> HyperparameterTuningOptions:
+    """Return the request as an earlier release understood it, unless the user asks for the race."""
+    return request if request.search == "race" else replace(request, release=release)
+
+
+def note_tuning(folder: Path, request: HyperparameterTuningOptions) -> None:
+    """Record how a study is tuned, and warn if that is an earlier release's way, or differs from the last call's."""
+    before = _read_note(folder)
+    now = {"release": request.release, "search": "race" if request.races else "pattern"}
+    if before and before != now:
+        log.warning("%s: was tuned in another way before; trials and runs whose settings differ are trained", folder)
+    elif request.release is not None and request.search is None:
+        log.warning(
+            "%s: continues the tuning of release %s, with its search and its splits of the test set. To tune anew, "
+            "use another --out and no earlier records, or set `tune.search: race`",
+            folder,
+            request.release,
+        )
+    (folder / TUNING_FOLDER).mkdir(exist_ok=True)
+    atomic_write(folder / TUNING_FOLDER / TUNING_FILE, json.dumps({KEY: TUNING_FORMAT.version, **now}).encode())
