@@ -88,3 +88,28 @@ def test_a_bad_matrix_is_rejected_with_its_line(tmp_path, text, where):
     (tmp_path / "m.csv").write_text(text)
     with pytest.raises(ScenarioError, match=where):
         read(tmp_path / "m.csv", 2, ("a", "b"))
+
+
+@pytest.mark.parametrize("names", [None, SITES])
+@pytest.mark.parametrize("rounds", ["22,23,0,1,2", "0,0.5,1,1.5,2", "M,T,W,T,F", "4,3,2,1,0", "1,1,1,1,2", "0,0,1,1,0"])
+def test_rounds_may_have_any_names(tmp_path, rounds, names, caplog):
+    pd.DataFrame(MATRIX, SITES, rounds.split(",")).to_csv(tmp_path / "m.csv", index_label="who")
+    assert read(tmp_path / "m.csv", names=names) == MATRIX.tolist()
+    assert ("line 1" in caplog.text) == (rounds == "0,0,1,1,0")
+
+
+@pytest.mark.parametrize("options", [{"index": False}, {"index": True}, {"index": False, "sep": ";"}])
+@pytest.mark.parametrize("place", [0, 1, 3, 5])
+@pytest.mark.parametrize(("title", "labels"), [("country", SITES), ("who", range(4)), ("Client ID", range(2))])
+def test_the_column_of_clients_may_stand_anywhere(tmp_path, title, labels, place, options):
+    expected = MATRIX[: len(labels)]
+    frame = pd.DataFrame(expected).add_prefix("round ")
+    frame.insert(place, title, labels)
+    (tmp_path / "m.csv").write_text("Availability\n\n" + frame[::-1].reset_index(drop=True).to_csv(**options))
+    assert read(tmp_path / "m.csv", len(labels), SITES if labels is SITES else None) == expected.tolist()
+
+
+def test_a_wrong_cell_in_the_first_row_does_not_make_it_a_header(tmp_path):
+    (tmp_path / "m.csv").write_text("a,1,x,0\nb,0,1,1\n")
+    with pytest.raises(ScenarioError, match=":1:"):
+        read(tmp_path / "m.csv", 2, ("a", "b"))

@@ -14,6 +14,7 @@ import numpy as np
 
 from fedsim.core import EnvironmentInfo, Problem, ScenarioError
 from fedsim.core.client_names import UNKNOWN, ClientIds, ClientNames, parse_whole_number
+from fedsim.core.config.saved_scenarios import began_before_format
 from fedsim.core.rng import Mask
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
 from fedsim.tabular.formats import TableFormatCandidate, list_table_format_candidates
@@ -35,6 +36,7 @@ _WORDS = {
     **dict.fromkeys(("true", "t", "yes", "wahr", "vrai"), True),
     **dict.fromkeys(("false", "f", "no", "falsch", "faux"), False),
 }
+_CLIENT_COLUMN = re.compile("(client|device|node|site|user)([ _-]?(id|name))?|id|name", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -53,8 +55,9 @@ def read_matrix(path: Path, world: EnvironmentInfo | None = None, ids: ClientIds
     ------
     ScenarioError : a cell is not 0, 1, true or false, or the rows do not match the clients.
     """
-    records = _read_records(path)
-    rows = _separate_names(records, None if world is None else world.num_clients)
+    rows = _separate_names(_move_labels_first(_read_records(path)), world)
+    if rows.header and _looks_like_row(rows.header[1]):
+        warn_about_reading(path, f"line {rows.header[0]} is read as the names of the rounds, not as a client")
     matrix = _parse_cells(path, rows)
     return matrix if world is None else matrix[np.argsort(_find_clients(path, rows, world, ids))]
 
@@ -102,7 +105,7 @@ def _read_records(path: Path) -> list[Record]:
             skipped[REPEATED].append(line)
         elif cells:
             records.append((line, cells))
-    while records and SUMMARY_NAME.fullmatch(records[-1][1][0]):
+    while records and any(map(SUMMARY_NAME.fullmatch, records[-1][1])):
         skipped[SUMMARY].append(records.pop()[0])
     # A title has no bits, and is narrower than the table.
     while len(records) > 1 and not _count_bits(records[0][1]) and _is_title(records[0][1], records[-1][1]):
@@ -118,10 +121,37 @@ def _is_title(cells: list[str], last: list[str]) -> bool:
     return sum(map(bool, cells)) < len(last) - 1 or (len(cells) == 1 and len(last) == 2 and " " in cells[0])
 
 
-def _separate_names(records: list[Record], count: int | None) -> _Rows:
+def _looks_like_row(rounds: list[str]) -> bool:
+    return _count_bits(rounds) == len(rounds) and rounds not in (["0"], ["1"], ["0", "1"])
+
+
+def _move_labels_first(records: list[Record]) -> list[Record]:
+    """Put the column of the clients' labels first, if it stands among or after the rounds."""
+    first = records[0][1]
+    body = [cells for _, cells in records[1:] if len(cells) == len(first)]
+    # pandas writes its index under an empty name.
+    start = 0 if first[0] else 1
+    if not body or not (start or _count_bits([cells[0] for cells in body])):
+        return records
+
+    def has_labels(column: int) -> bool:
+        # Release 0.6 took the clients 0 and 1 for a round.
+        if _CLIENT_COLUMN.fullmatch(first[column]) and not began_before_format(6):
+            return True
+        others = {cells[column] for cells in body} - {"0", "1"}
+        return len(others) - _count_bits([*others]) >= max(2, len(body) - 2)
+
+    found = [column for column in range(start, len(first)) if has_labels(column)]
+    if len(found) != 1:
+        return records
+    k = found[0]
+    return [(line, [*cells[k : k + 1], *cells[start:k], *cells[k + 1 :]] or cells) for line, cells in records]
+
+
+def _separate_names(records: list[Record], world: EnvironmentInfo | None) -> _Rows:
     """Split off the header and the column of labels, if there are any."""
     first = records[0][1]
-    header = records[0] if len(records) > 1 and _is_header(first, records[1:], count) else None
+    header = records[0] if len(records) > 1 and _is_header(first, records[1:], world) else None
     body = records[1:] if header else records
     column = [cells[0] for _, cells in body]
     if header and len(first) == len(body[0][1]) - 1:  # R writes no cell above the labels.
@@ -138,10 +168,17 @@ def _separate_names(records: list[Record], count: int | None) -> _Rows:
     return _Rows([(line, cells[1:]) for line, cells in body], column, header and (header[0], first[1:]))
 
 
-def _is_header(first: list[str], below: list[Record], count: int | None) -> bool:
+def _is_header(first: list[str], below: list[Record], world: EnvironmentInfo | None) -> bool:
     rounds = first[1:] or first
     bits = _count_bits(rounds)
     if not first[0] or not bits:
+        return True
+    # Rounds may have any names, such as 23, 0, 1 or M, T, W. Then only the number of rows shows the header.
+    count = None if world is None else world.num_clients
+    has_title = _parse_bit(first[0]) is None
+    if bits < len(rounds) and (has_title or len(rounds) - bits > 1) and count in (None, len(below)):
+        return True
+    if world and has_title and count == len(below) and world.client_names.find_by_name(first[:1]) == [UNKNOWN]:
         return True
     numbers = [number for number in map(parse_whole_number, rounds) if number is not None]
     if len(numbers) < len(rounds) or not all(a < b for a, b in pairwise(numbers)):
