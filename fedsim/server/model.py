@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -19,6 +20,8 @@ from fedsim.core import ClientData, Examples, LocalTrainingConfig, rng
 from fedsim.core.contracts import Parameters
 from fedsim.data import Partitioned
 from fedsim.models import Model
+from fedsim.models.modules.input_output_hooks import keep_requested_outputs, keeping_all_outputs
+from fedsim.models.modules.trial_run import trial_run
 from fedsim.task import LearningTask
 
 
@@ -76,7 +79,23 @@ class ServerModel:
         layout = self.trainer.segments.full_layout
         loader = FlatVectorModule(module, layout, self.config.buffer_mode, torch.device("cpu"), is_exposed=False)
         loader.load(self._build_full_model(model))
+        if self.config.is_custom_module and self._returns_only_logits:
+            keep_requested_outputs(module)
         return module.eval()
+
+    @cached_property
+    def _returns_only_logits(self) -> bool:
+        """Whether a plain call gives one tensor in both modes. Any further output is then one that the user wants."""
+        module = self.trainer.create_module()
+        x = self.data.rows(np.array([self.data.num_examples.argmax()]), np.zeros((1, 2), np.int64)).x[0]
+        with torch.no_grad(), trial_run(module, torch.device("cpu")), keeping_all_outputs():
+            outputs = []
+            # A module for a custom training loop may need further arguments in training mode.
+            with suppress(Exception):
+                outputs.append(module(torch.tensor(x)))
+            module.eval()
+            outputs.append(module(torch.tensor(x)))
+        return all(isinstance(output, torch.Tensor) for output in outputs)
 
     def read_parameters(self, module: torch.nn.Module) -> Parameters:
         """Return a module's shared parameters, including those that the caller froze."""

@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -131,13 +131,16 @@ class LogitsHook:
     units: int | None = None
     input_shape: tuple[int, ...] | None = None
     """None if the module takes named inputs."""
+    selects: bool = True
+    """False if the module returns more than its logits only when its caller asks for that."""
 
     def __call__(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> Any:
         if "labels" in kwargs:
             return output
         is_plain_call = self.input_shape is None or (len(args) == 1 and not kwargs)
         if not isinstance(output, Tensor):
-            output = self.select(output) if is_plain_call and not _KEEPS_ALL_OUTPUTS.get() else _find_by_name(output)
+            selects = self.selects and is_plain_call and not _KEEPS_ALL_OUTPUTS.get()
+            output = self.select(output) if selects else _find_by_name(output)
         # A bare `squeeze()` drops the first axis of a batch of one example.
         is_squeezed = isinstance(output, Tensor) and output.shape == (self.units,) != (1,)
         if (
@@ -190,6 +193,13 @@ def select_logits(module: nn.Module, output: Any) -> Any:
     if isinstance(output, Tensor):
         return output
     return _find_by_name(output) if hook is None else hook.select(output)
+
+
+def keep_requested_outputs(module: nn.Module) -> None:
+    """Stop selecting the logits from a module's tuples and mappings."""
+    for key, hook in module._forward_hooks.items():
+        if isinstance(hook, LogitsHook):
+            module._forward_hooks[key] = replace(hook, selects=False)
 
 
 @contextmanager
