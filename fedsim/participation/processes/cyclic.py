@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Annotated, Literal
 
 import numpy as np
@@ -19,6 +21,17 @@ from fedsim.participation.distributions import (
     Probabilities,
     resolve_probabilities,
 )
+
+log = logging.getLogger("fedsim")
+_MAX_ROUNDING = 0.25
+"""The relative change of a probability that passes without a warning."""
+
+
+@lru_cache(maxsize=32)
+def _warn_about_rounding(period: int, written: str, window: int) -> None:
+    """Warn once, although each run of a study builds its process."""
+    cause = f"`cyclic` rounds windows to whole rounds, so the probability {written} becomes {window / period:.2g}"
+    log.warning("participation.period: warning: %s; choose a longer period than %d", cause, period)
 
 
 @dataclass(frozen=True, eq=False)
@@ -73,7 +86,7 @@ class Cyclic(ParticipationWithProbabilities):
     kind: Literal["cyclic"] = "cyclic"
     probabilities: Probabilities
     """The fraction of each period in which a client is available: a number in (0, 1], a list with one entry per client,
-    or a distribution (`law:`). It is rounded to whole rounds."""
+    or a distribution (`law:`). It is rounded to whole rounds, with a warning if that moves it by over a quarter."""
     period: Annotated[int, Ge(1), Le(10**9)] = 100
     """The length of the availability cycle, in rounds."""
     phase: Literal["uniform", "inactive", "turns"] = "uniform"
@@ -83,7 +96,12 @@ class Cyclic(ParticipationWithProbabilities):
     def build_unmodified_process(self, world: EnvironmentInfo) -> CyclicProcess:
         """Draw the start of each client's window of availability, and build the periodic process."""
         self.raise_if_invalid(world)
-        window = np.maximum(1, np.rint(self.period * resolve_probabilities(self.probabilities, world))).astype(np.int32)
+        written = resolve_probabilities(self.probabilities, world)
+        window = np.maximum(1, np.rint(self.period * written)).astype(np.int32)
+        moved = np.flatnonzero(np.abs(window / self.period - written) > _MAX_ROUNDING * written)
+        if len(moved):
+            rarest = moved[written[moved].argmin()]
+            _warn_about_rounding(self.period, f"{written[rarest]:.2g}", int(window[rarest]))
         if self.phase == "turns":
             return CyclicProcess(self.period, window, self._compute_availability_starts(int(window[0]), world))
         num_starts = np.full_like(window, self.period) if self.phase == "uniform" else self.period - window
