@@ -47,8 +47,11 @@ def explain_doubtful_classes(data: Partitioned) -> str | None:
     return _doubt_class_numbers(_list_values(data), targets)
 
 
-def explain_idle_ignore_index(data: Partitioned, ignored: int | None) -> str | None:
-    """Return a warning if `ignored` matches no pixel of mask files whose values were renumbered, or None."""
+def explain_doubtful_ignore_index(data: Partitioned, ignored: int | None) -> str | None:
+    """Return a warning if `ignored` leaves only one class, or matches no pixel of renumbered mask files."""
+    if ignored is not None and data.has_masked_targets and len(_list_values(data)) == 1:
+        advice = "if it marks the foreground or a class, remove this key, and store binary masks as 0 and 1"
+        return f"without {ignored}, only one class is left, so a constant model scores perfectly; {advice}"
     masks: object = data.y
     if ignored is None or data.has_masked_targets or not isinstance(masks, LazyMasks):
         return None

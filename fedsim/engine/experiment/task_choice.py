@@ -21,8 +21,8 @@ from fedsim.core.model_input_fields import find_input_fields
 from fedsim.data import Partitioned
 from fedsim.data.reading.target_doubts import (
     explain_doubtful_classes,
+    explain_doubtful_ignore_index,
     explain_doubtful_targets,
-    explain_idle_ignore_index,
 )
 from fedsim.data.reading.targets import (
     convert_labels_to_regression_targets,
@@ -256,12 +256,19 @@ class TaskChoice:
         try:
             yield
         except kind as error:
+            if self._targets.num_classes == 1 and (doubt := self._doubt_ignore_index()):
+                raise ScenarioError(f"task.ignore_index: {doubt}") from error
             if self._given.loss is not None:
                 if doubt := self._find_doubt():
                     raise ScenarioError(f"{error}; {doubt}") from error
                 raise
             doubt = self._find_doubt() or "set task.loss to choose another"
             raise ScenarioError(f"{error}. task.loss is unset, so {self.loss.kind} was guessed: {doubt}") from error
+
+    def _doubt_ignore_index(self) -> str | None:
+        if not isinstance(self.data, Partitioned):
+            return None
+        return explain_doubtful_ignore_index(self.data, self._given.ignore_index)
 
     def describe(self) -> str:
         """Return the line that names the task and the loss."""
@@ -299,7 +306,7 @@ class TaskChoice:
             yield "client.batch_size", f"is 1, so the loss {self.loss.kind} has no examples to compare; raise it"
         if doubt := self._find_doubt():
             yield "task.loss", f"{self.loss.kind} is a guess: {doubt}" if self._given.loss is None else doubt
-        if isinstance(self.data, Partitioned) and (doubt := explain_idle_ignore_index(self.data, task.ignore_index)):
+        if doubt := self._doubt_ignore_index():
             yield "task.ignore_index", doubt
         output = self.run_model(self.loss) if self._scorer.reads_masks and task.class_axis is None else None
         if output is not None and len(find_class_axes(output.shape, self.trial_batch[1].shape)) > 1:
