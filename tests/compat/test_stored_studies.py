@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -97,3 +98,23 @@ def test_the_record_of_a_tuned_card_replaces_its_runs(unpack: Unpack) -> None:
     assert list(Path("again").rglob("params.npz")) == []
     assert Path("card.jsonl").read_bytes() == record
     assert read_card_json(Path("again"))["title"] == "A small card"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
+def test_an_interrupted_tuning_continues_with_the_trials_of_its_release(unpack: Unpack) -> None:
+    def read_runs(study, pattern, field):
+        return sorted(json.loads(path.read_text())[field] for path in study.glob(pattern))
+
+    finished = unpack("0.6") / "finished/tuned"
+    (study,) = Path("runs").glob("compare-tuned-*")
+    before = read_runs(study, "tuning/*/.run.json", "run")
+    assert before
+    assert not read_runs(study, "*/.run.json", "run")
+
+    fedsim.compare("tuned.yaml", seeds=2, parallel=1)
+
+    assert list(Path("runs").glob("compare-tuned-*")) == [study]
+    assert set(before) < set(read_runs(study, "tuning/*/.run.json", "run"))
+    for pattern in ("tuning/*/summary.json", "*/summary.json"):
+        assert read_runs(study, pattern, "scenario_hash") == read_runs(finished, pattern, "scenario_hash")

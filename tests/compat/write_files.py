@@ -9,7 +9,10 @@ from __future__ import annotations
 import json
 import platform
 import shutil
+import signal
+import subprocess
 import sys
+import time
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -47,6 +50,10 @@ MOMENTUM = {"client": BASE["client"] | {"momentum": 0.9, "weight_decay": 0.01}}
 DP_SGD = {"privacy": {"kind": "dp_sgd", "clip": 1.0, "noise": 0.5, "delta": 1e-3}}
 CROWD = {"data": {"dataset": "digits", "clients": 12}, "participation": {"kind": "full"}}
 NATIVE = BASE["client"] | {"kernel": "native"}
+LATE_MAIL = {"interval": [1, 3], "buffer": 2, "delay": {"kind": "uniform", "high": 3}, "loss": 0.1}
+PEERS = BASE | {"model": {"name": "mlp", "hidden": [8]}}
+GOSSIP = {"name": "gossip", "preset": "corrected"}
+UNEQUAL = {"data": {"dataset": "digits", "clients": 8, "partition": {"kind": "dirichlet", "alpha": 0.3}}}
 RUNS: dict[str, dict[str, dict[str, Any]]] = {
     "0.1": {
         "exact": TOY | {"strategy": {"name": "fedstale", "beta": 0.5}},
@@ -100,6 +107,15 @@ RUNS: dict[str, dict[str, dict[str, Any]]] = {
         "shape-test": IMAGES | {"model": {"name": "./refused.py:Flexible"}},
         "one-example": BASE | {"client": BASE["client"] | {"batch_size": 1}, "model": {"name": "mlp", "hidden": [8]}},
     },
+    "0.6": {
+        "gossip": PEERS | {"strategy": GOSSIP},
+        "asynchronous-gossip": PEERS | {"strategy": GOSSIP | {"asynchronous": LATE_MAIL}},
+        "contacts": TOY | {"strategy": {"name": "gossip", "topology": {"kind": "edges", "path": "contacts.csv"}}},
+        "weighted": BASE | UNEQUAL | {"strategy": {"name": "fedavg", "weights": "examples"}},
+        "invited": BASE | UNEQUAL | {"devices": {"steps_per_s": 2, "invite": 2}, "strategy": {"name": "fedau"}},
+        "deadline": BASE | {"devices": {"steps_per_s": [1, 2, 4, 8], "deadline_s": 1.5}},
+        "matrix": TOY | {"participation": {"kind": "schedule", "file": "matrix.csv"}},
+    },
 }
 """Scenarios by the first release that supports them."""
 # Without `engine`, so that each release uses its own default.
@@ -119,6 +135,11 @@ CARD = COMPARE | {
 TUNED_CARD = CARD | {
     "card": CARD["card"] | {"tune": {"grid": {"client.lr": [0.25, 0.5]}, "metric": "train_loss", "trials": {}}}
 }
+TUNED = {key: value for key, value in BASE.items() if key not in ("engine", "checkpoint")} | {
+    "compare": ["fedavg", "fedau"],
+    "tune": {"budget": 8},
+}
+TRIALS_BEFORE_INTERRUPTION = 5
 DEPLOYED = {"fedstale": {"probabilities": "estimated", "beta": "auto"}, "fedvarp": {}}
 """The options of each rule that is deployed with Flower."""
 
@@ -293,6 +314,10 @@ def write_inputs(release: str) -> None:
         np.savez("data/images.npz", x=images[np.arange(400) % 37], y=np.arange(400) % 37 % 2)
     if release >= "0.5":
         Path("refused.py").write_text(REFUSED)
+    if release >= "0.6":
+        Path("contacts.csv").write_text("source,target,time\n0,1,20\n1,2,40\n2,3,60\n3,0,80\n")
+        rows = ["client,r1,r2,r3,r4,r5,r6", "2,1,0,1,1,0,1", "0,0,1,1,0,1,1", "3,1,1,0,0,1,0", "1,0,0,1,1,1,0"]
+        Path("matrix.csv").write_text("\n".join(rows) + "\n")
 
 
 def write_runs(release: str) -> None:
@@ -313,6 +338,18 @@ def write_runs(release: str) -> None:
     shutil.rmtree("longer")
 
 
+def write_interrupted_tuning() -> None:
+    """Stop a tuned comparison with Ctrl-C between its trials. `finished/` holds the same study without the stop."""
+    words = ["compare", scenario_file("tuned", TUNED), "--seeds", "2", "--parallel", "1"]
+    with subprocess.Popen([sys.executable, "-m", "fedsim", *words]) as process:
+        while len([*Path("runs").glob("compare-tuned-*/tuning/*/summary.json")]) < TRIALS_BEFORE_INTERRUPTION:
+            if process.poll() is not None:
+                sys.exit("the tuned comparison ended before it was interrupted")
+            time.sleep(0.005)
+        process.send_signal(signal.SIGINT)
+    command(*words, "--out", "finished/tuned")
+
+
 def write_studies(release: str) -> None:
     serial = () if release == "0.1" else ("--parallel", "1")
     command("compare", scenario_file("compare", COMPARE), "--seeds", "2", *serial)
@@ -323,7 +360,9 @@ def write_studies(release: str) -> None:
         command("compare", scenario_file("networks", CNN | {"compare": COMPARE["compare"]}), "--seeds", "1", *serial)
     if release >= "0.5":
         command("reproduce", scenario_file("tuned-card", TUNED_CARD), "--record", "card.jsonl", *serial)
-    for path in [*Path("runs").rglob("*")]:  # Pictures and pages are large, and fedsim never reads them.
+    if release >= "0.6":
+        write_interrupted_tuning()
+    for path in [*Path().rglob("*")]:  # Pictures and pages are large, and fedsim never reads them.
         if path.suffix in (".png", ".html", ".svg", ".pdf"):
             path.unlink()
 
