@@ -18,6 +18,7 @@ from hypothesis import HealthCheck, settings
 from fedsim.backends.ray.session import LOCAL_ENVIRONMENT
 from fedsim.system.garbage_collection import raise_gc_threshold
 from tests import declared
+from tests.brief import Brief
 from tests.costs import Costs
 from tests.fork_servers import get_shared_server
 from tests.scheduling import Scheduling
@@ -55,12 +56,18 @@ clean_up_session(folder)
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(declared)
+    parser.addoption("--brief", action="store_true", help="print one line of progress, and no table of costs")
     parser.addoption("--costs", metavar="FILE", help="append each test's CPU time, wall time and name to FILE")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the plugins, and undo the signal settings of `nohup` and background jobs."""
-    config.pluginmanager.register(Costs(None if hasattr(config, "workerinput") else config.getoption("costs")))
+    config.addinivalue_line("markers", "quick: ./check runs it although it is slow")
+    is_worker = hasattr(config, "workerinput")
+    if config.getoption("costs") or not config.getoption("brief"):
+        config.pluginmanager.register(Costs(None if is_worker else config.getoption("costs")))
+    if config.getoption("brief") and not is_worker:
+        config.pluginmanager.register(Brief())
     config.pluginmanager.register(Scheduling())
     # A child process inherits an ignored signal and would never stop on it. It does not inherit a handler.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:

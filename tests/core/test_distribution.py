@@ -16,6 +16,14 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 BUILD = "import sys; from setuptools import build_meta; print(getattr(build_meta, sys.argv[1])(sys.argv[2]))"
+FOLLOW_README = """
+import sys, fedsim
+from fedsim.cli import main
+print(fedsim.__file__)
+shorter = {"run": "--set rounds=2", "compare": "--set rounds=2 --set tune.budget=1 --seeds 1 --parallel 1"}
+for _, name, *words in map(str.split, sys.argv[1:]):
+    assert main([name, *words, *shorter.get(name, "").split()]) == 0, name
+"""
 EXPECTED_FILES = (
     "CHANGELOG.md",
     "LICENSE",
@@ -88,13 +96,15 @@ def test_a_wheel_from_the_source_distribution_runs_by_itself(source: Path, tmp_p
     with zipfile.ZipFile(build("build_wheel", source, tmp_path)) as file:
         file.extractall(tmp_path / "installed")
         assert list_package_files() - set(file.namelist()) == set()
-    code = "import sys, fedsim; from fedsim.cli import main; print(fedsim.__file__); sys.exit(main(sys.argv[1:]))"
-    command = [sys.executable, "-c", code, "demo", "--help"]
+        assert [name for name in file.namelist() if "egg-info" in name] == []
+    (script,) = re.findall(r"^pip install .*whl\n((?:fedsim .*\n)+)", (ROOT / "README.md").read_text(), re.MULTILINE)
+    command = [sys.executable, "-c", FOLLOW_README, *script.splitlines()]
     env = {"PYTHONPATH": str(tmp_path / "installed"), "PATH": "/usr/bin:/bin"}
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=500, check=False)
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith(f"{tmp_path / 'installed' / 'fedsim' / '__init__.py'}\n")
-    assert "Run the quickstart scenario" in done.stdout
+    assert [*tmp_path.glob("runs/quickstart-*/params.npz")]
+    assert [*tmp_path.glob("runs/compare-first-comparison-*/comparison.json")]
     code = "from fedsim.clients.kernels.native.library import describe_library; print(bool(describe_library()))"
     assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=env, text=True).strip() == str(
         compiler == "cc"

@@ -1,4 +1,4 @@
-"""Choose which cases of a long test matrix `./check` runs. `./check --full` runs all of them."""
+"""Choose which cases of a long test matrix `./check --all` runs. `./check --full` runs all of them."""
 
 from __future__ import annotations
 

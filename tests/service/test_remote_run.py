@@ -13,6 +13,7 @@ from tests.service.conftest import TOKEN, AccessRules, listening
 
 
 @pytest.mark.slow
+@pytest.mark.quick
 def test_remote_run_is_stored_completely(store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LAB", TOKEN)
     with listening(store, AccessRules(token=TOKEN)) as address:

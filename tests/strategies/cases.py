@@ -1,4 +1,4 @@
-"""Keep a few cases of a test matrix in `./check`, and leave the others to `./check --full`."""
+"""Keep a few cases of a test matrix in `./check --all`, and leave the others to `./check --full`."""
 
 from __future__ import annotations
 
