@@ -29,6 +29,7 @@ from fedsim.metrics.registry import check_target_in_metric_range, explain_unrank
 from fedsim.models.lora import find_lora
 from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_mapping
 from fedsim.scenario.error_messages import did_you_mean
+from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.scenario import Setting
 from fedsim.study.client_weights import note_equal_client_weights
 from fedsim.study.compared_methods import name_entries
@@ -46,7 +47,7 @@ from fedsim.study.search.stored_tuning import continue_as, find_earlier_release,
 from fedsim.study.search.tuning import TUNING_FOLDER, TuningGrid, build_tuning_grid, free_default_options
 from fedsim.study.search.tuning_options import HyperparameterTuningOptions, list_setting_keys, read_tuning_request
 from fedsim.study.search.tuning_runs import TuningProgress, name_trial, run_searches
-from fedsim.study.seeds import resolve_seeds
+from fedsim.study.seeds import choose_seeds, warn_of_unused_seeds
 from fedsim.study.stored_runs import find_study_from_older_release
 from fedsim.study.strategy_lists import (
     find_explicitly_set_keys,
@@ -97,7 +98,7 @@ class _SettingPlan:
 def compare(
     scenario: Scenario,
     *,
-    seeds: SupportsIndex | Iterable[SupportsIndex] = 5,
+    seeds: SupportsIndex | Iterable[SupportsIndex] | None = None,
     out: str | Path | None = None,
     baseline: str | None = None,
     target: TargetMetricValue | None = None,
@@ -118,7 +119,7 @@ def compare(
     Parameters
     ----------
     scenario : a scenario whose `compare:` section lists strategies and variants. They run in each setting of `across:`.
-    seeds : the number of seeds, counted up from the scenario's seed, or a list of seeds.
+    seeds : the number of seeds, counted up from the scenario's seed, or a list. The default is its `seeds`, or 5.
     out : the output folder. The default is under `runs/`.
     baseline : the label of the strategy that the others are compared with. The default is the first.
     target : a metric value, for reporting how long each strategy takes to reach it.
@@ -149,14 +150,18 @@ def compare(
     tune = tune or read_tuning_request(scenario)
     if tune is None and scenario.card is not None and scenario.card.tune is not None:
         log.warning("card.tune: is ignored by `fedsim compare`; move it to a section `tune`, or use `fedsim reproduce`")
-    compared_seeds = resolve_seeds(seeds, scenario.seed)
+    compared_seeds = choose_seeds(scenario, seeds)
     prefix = f"compare-{slugify(scenario.name)}"
 
     @cache
     def plan(release: str | None) -> ComparisonPlan:
-        return plan_comparison(scenario, compared_seeds, baseline, target, tune and continue_as(tune, release))
+        return plan_comparison(
+            scenario, compared_seeds, baseline, target, tune and continue_as(tune, release), loads_data=True
+        )
 
     runs = plan(None if tune is None else _find_release(out, prefix, plan)).list_runs()
+    warn_of_lost_values(scenario, "compare", {} if tune is None else tune.all_axes)
+    warn_of_unused_seeds(scenario, compared_seeds)
     trials = [run for run in runs if run.trial is not None]
     signals = signals or get_stop_signals()
     with lock_study_folder(out, prefix, runs, initial_runs=trials or None) as folder:
@@ -229,9 +234,14 @@ def plan_comparison(
     baseline: str | None,
     target: TargetMetricValue | None,
     tune: HyperparameterTuningOptions | None,
+    *,
+    loads_data: bool = False,
 ) -> ComparisonPlan:
-    """Build and check the scenario of each entry in each setting."""
-    splits = SplitFixer()
+    """Build and check the scenario of each entry in each setting.
+
+    A plan that will run needs `loads_data`, or tuning takes a custom dataset to have a test set of its own.
+    """
+    splits = SplitFixer(loads_data)
     parts = [
         _plan_setting(setting, seeds, target, tune, list_setting_keys(scenario, setting), splits)
         for setting in list_settings(scenario)

@@ -24,6 +24,7 @@ from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.scenario import Scenario, Variant, apply_quick_overrides, load, override
 from fedsim.scenario.card import Card, PublishedResult
 from fedsim.scenario.error_messages import did_you_mean
+from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.paper_claim import Claim
 from fedsim.scenario.raw_scenario import Overrides, read_scenario
 from fedsim.scenario.tuning import Tuning
@@ -253,6 +254,7 @@ def reproduce(
     path = find_paper_reproduction_card(name_or_path)
     plain = load_paper_reproduction_card(name_or_path, overrides, quick=quick)
     card = _get_scenario_card(plain)
+    warn_of_lost_values(plain, "compare")
     scenario = add_methods(plain, add, report)
     added = [*get_compared_methods_by_label(scenario)][len(get_compared_methods_by_label(plain)) :]
     folder = Path("runs", "cards", f"{path.stem}-quick" if quick else path.stem) if out is None else resolve_path(out)
@@ -331,10 +333,11 @@ def plan_card(
     card = _get_scenario_card(scenario)
     return plan_comparison(
         scenario,
-        resolve_seeds(card.seeds if seeds is None else seeds, scenario.seed),
+        resolve_seeds((scenario.seeds or card.seeds) if seeds is None else seeds, scenario.seed),
         card.baseline,
         None if card.target is None else TargetMetricValue(card.target.metric, card.target.value),
         request and continue_as(request, release),
+        loads_data=True,
     )
 
 

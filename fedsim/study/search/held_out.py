@@ -25,7 +25,8 @@ SPLIT_SEED = "data.test_split_seed"
 class SplitFixer:
     """Gives all seeds of a scenario the test set of its own seed."""
 
-    def __init__(self) -> None:
+    def __init__(self, loads_data: bool) -> None:
+        self._loads_data = loads_data
         self._hashes: dict[tuple[str, int], bytes] = {}
 
     def fix(self, scenario: Scenario) -> Scenario:
@@ -61,7 +62,7 @@ class SplitFixer:
     def _differ(self, one: Scenario, other: Scenario) -> bool:
         """Compare two test sets of a custom dataset. Only its result shows whether it has one, or uses the seed."""
         try:
-            return self._hash_test_set(one) != self._hash_test_set(other)
+            return self._loads_data and self._hash_test_set(one) != self._hash_test_set(other)
         except FedsimError:  # The runs report it, unless their machines have the data.
             return True
 

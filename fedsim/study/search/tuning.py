@@ -101,7 +101,7 @@ class MethodSearch:
             if trial.rounds < min(length or 0, whole.rounds):
                 yield (
                     f"The trials end after {trial.rounds} of the {length} rounds of `{key}`, before its rate has "
-                    f"decayed; shorten `{key}.rounds` under `tune.trials` too."
+                    'decayed; write `rounds: "${rounds}"` in the schedule.'
                 )
         if getattr(trial.data, "test_fraction", None) != getattr(whole.data, "test_fraction", None):
             yield "The trials have another `data.test_fraction`, so tuning may have met test examples."

@@ -241,8 +241,8 @@ def fit_grid_to_budget(own: CandidateValues, default: CandidateValues, where: st
 
 def qualify_key(key: str) -> str:
     """Take a key that starts with no section of a scenario for an option of the strategy."""
-    # A plugin's option `tune` is older than the section.
-    is_section = key != "tune" and key.partition(".")[0] in get_config_keys(Scenario)
+    # A plugin's options of these names are older than the sections.
+    is_section = key not in ("tune", "seeds", "groups") and key.partition(".")[0] in get_config_keys(Scenario)
     return key if is_section else f"strategy.{key}"
 
 
