@@ -157,7 +157,7 @@ def build_pages() -> dict[str, str]:
 
 
 def _format_published(results: Mapping[str, Result], *, headline: bool = False) -> str:
-    """Format a row for each entry and metric that has a tolerance. The headline has the first eight."""
+    """Format a row for each entry and metric that has a tolerance. The headline has the main strategies."""
     rows = []
     for name, source in SOURCES.items():
         result = results[name]
@@ -168,12 +168,13 @@ def _format_published(results: Mapping[str, Result], *, headline: bool = False) 
         for (entry, metric), numbers in groups.items():
             first = numbers[0]
             verdicts = dict.fromkeys(number["verdict"] or "no verdict" for number in numbers)
+            is_weak = all(_is_met_by_fedavg(number, result["published"]) for number in numbers)
             rows.append(
                 (
                     source,
                     entry + {"rounds_to_target": ", rounds", "dp_epsilon": ", epsilon"}.get(metric, ""),
                     *(", ".join(_format_value(metric, number[key]) for number in numbers) for key in ("value", "mean")),
-                    ", ".join(verdicts).replace("missed", "**missed**"),
+                    ", ".join(verdicts).replace("missed", "**missed**") + " †" * is_weak,
                     "at most" if first["at_most"] else _format_value(metric, first["tolerance"]),
                     str(first["seeds"] or "–"),
                     _format_time([run for run in result["runs"] if run["entry"] == entry]),
@@ -183,12 +184,42 @@ def _format_published(results: Mapping[str, Result], *, headline: bool = False) 
     header = ("source", "entry", "published", "fedsim", "verdict", "tolerance", "seeds", "time", "card")
     if not headline:
         return _format_table(header, rows)
-    numbers = [number for name in SOURCES for number in results[name]["published"] if number["tolerance"] is not None]
-    met, missed = (sum(number["verdict"] == verdict for number in numbers) for verdict in ("met", "missed"))
-    rest = len(numbers) - met - missed
-    count = f"Of {len(numbers)} published values with a tolerance, fedsim meets {met} and misses {missed}"
-    count += f"; {rest} lack the runs for a verdict" * bool(rest)
-    return f"{count}. An excerpt:\n\n" + _format_table(header[:5], [row[:5] for row in rows[:8]])
+    excerpt = [row[:6] for row in rows if row[0] in (SOURCES[FEDVARP], SOURCES["fedstale-carbon-mnist"])]
+    legend = "In this excerpt, accuracies are in percent, and † marks a value that plain FedAvg would meet too:"
+    return f"{_count_experiments(results)}\n{legend}\n\n" + _format_table(header[:6], excerpt)
+
+
+def _is_met_by_fedavg(number: Result, numbers: Sequence[Result]) -> bool:
+    """Return whether another method's met value has FedAvg's result within its tolerance."""
+    if number["of"] == "fedavg" or number["verdict"] != "met":
+        return False
+    alike = (other for other in numbers if all(other[key] == number[key] for key in ("metric", "setting", "at")))
+    return any(
+        other["of"] == "fedavg" and abs(other["mean"] - number["value"]) <= number["tolerance"] for other in alike
+    )
+
+
+def _count_experiments(results: Mapping[str, Result]) -> str:
+    """Count each card once, however many values it has, and name those that are not fully met."""
+    met, bounded, missed = [], [], []
+    for name, source in SOURCES.items():
+        numbers = [number for number in results[name]["published"] if number["tolerance"] is not None]
+        if misses := [number for number in numbers if number["verdict"] != "met"]:
+            missed.append(f"{' and '.join(map(_name_miss, misses))} of {source}")
+        elif any(not number["at_most"] for number in numbers):
+            met.append(source)
+        elif numbers:
+            bounded.append(source)
+    return (
+        f"Of {len(met + bounded + missed)} published experiments, fedsim meets every tolerance in {len(met)}, "
+        f"only upper bounds in {len(bounded)} ({', '.join(bounded)}), and misses a value in {len(missed)}: "
+        f"{', and '.join(missed).removesuffix('.')}."
+    )
+
+
+def _name_miss(number: Result) -> str:
+    own, published = (_format_value(number["metric"], number[key]) for key in ("mean", "value"))
+    return f"`{number['of']}` ({own} against {published})"
 
 
 def _format_unpublished(results: Mapping[str, Result]) -> str:

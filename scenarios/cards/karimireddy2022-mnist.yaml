@@ -42,6 +42,7 @@ card:
     - the attackers copy client 14; the authors' attack chooses its target, which is 14, 17 and 1 in their three seeds
     - each attacker holds one image, which the honest clients lack
     - Krum sums squared distances; the authors' code sums their fourth powers
+    - each client draws its own dropout masks; the authors restore the random state after each worker, so all share them
     - the tolerance is twice the published spread
   seeds: 3
   last: 5

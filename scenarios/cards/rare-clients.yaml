@@ -53,7 +53,7 @@ card:
     - >-
       All methods: clients count equally, and the rate decays along a cosine. At a constant rate, a run swings between
       evaluations by as much as the methods differ
-    - "All methods: gradients are clipped at a norm of 10. SCAFFOLD clips its corrected gradient, and diverges otherwise"
+    - "All methods: gradients are clipped at a norm of 10. SCAFFOLD clips its corrected gradient"
     - "FedAdam: the server's rate decays in place of the clients', because the method normalizes the update"
     - "SCAFFOLD and FedVARP: they average over a cohort whose size varies; their papers sample a fixed number uniformly"
     - "MIFA: stored updates start at zero, so the first round does not wait for all clients"

@@ -57,6 +57,7 @@ card:
     - each image gets its own random crop and flip; the authors' code uses one for the whole batch
     - final values are means of the last ten evaluations
     - FedVARP and MIFA are implemented as in their own papers
+    - the claims are fedsim's own, including the order of FedAU, FedVARP and MIFA, which one seed cannot decide
   seeds: 1
   last: 10
   claims:
