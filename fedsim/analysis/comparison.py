@@ -17,11 +17,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
 
-from fedsim.analysis.confidence_bands import ConfidenceBand, choose_band
-from fedsim.analysis.curves.x_axis import TRAFFIC_METRICS, MetricSeries, plot_against_bytes_sent
-from fedsim.analysis.figures import ForestPlot, MetricSubplot, name_methods
 from fedsim.analysis.frames import COLUMNS, load_runs
-from fedsim.analysis.paired_statistics import (
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, choose_band
+from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.paired_statistics import (
     CONFIDENCE_LEVEL,
     ConfidenceInterval,
     Paired,
@@ -32,15 +31,16 @@ from fedsim.analysis.paired_statistics import (
     log_rank_p_value,
     rounds_to_target,
 )
-from fedsim.analysis.per_client import (
-    note_training_examples,
-)
-from fedsim.analysis.preparation import Preparation, Preparations
-from fedsim.analysis.results import Results
+from fedsim.analysis.results.preparation import Preparation, Preparations
+from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.results.run_sources import describe_run
+from fedsim.analysis.results.x_axis import TRAFFIC_METRICS, MetricSeries, plot_against_bytes_sent
 from fedsim.analysis.run_result import NOT_RUN, RunResult
-from fedsim.analysis.run_set import RunSet
-from fedsim.analysis.run_sources import describe_run
-from fedsim.analysis.tables import (
+from fedsim.analysis.tuning import GridSearchResults
+from fedsim.analysis.views.budgets import TrainingBudgetCurves
+from fedsim.analysis.views.chart import ForestPlot, MetricSubplot, name_methods
+from fedsim.analysis.views.clients import note_training_examples
+from fedsim.analysis.views.table import (
     MEAN_HEADING,
     TextTable,
     build_final_values_caption,
@@ -49,20 +49,11 @@ from fedsim.analysis.tables import (
     format_number,
     make_html_scrollable,
 )
-from fedsim.analysis.training_budgets import (
-    TrainingBudgetCurves,
-)
-from fedsim.analysis.tuning import GridSearchResults
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.metrics.declarations import RANKED_ON_REQUEST, is_shown
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, MetricDirection, Reduction
-from fedsim.metrics.registry import (
-    MAIN_METRICS,
-    get_display_name,
-    get_metric_or_placeholder,
-    higher_is_better,
-)
+from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_or_placeholder, higher_is_better
 from fedsim.metrics.validity import NOT_MEASURED
 from fedsim.store.database import RunRow
 from fedsim.system.terminal import escape_control_characters

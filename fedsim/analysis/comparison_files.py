@@ -8,17 +8,18 @@ from collections.abc import Mapping
 from html import escape
 from pathlib import Path
 
-from fedsim.analysis import paper_figure, paper_table
+from fedsim.analysis import paper_table
 from fedsim.analysis.comparison import (
     Comparison,
     build_comparison_tables,
     build_failed_or_empty_runs_table,
     list_preparations,
 )
-from fedsim.analysis.figures import name_methods, render_panels_png
-from fedsim.analysis.page.page import HtmlReportSection, page
 from fedsim.analysis.pictures.tuning import PICTURE_FILE, draw_tuning
+from fedsim.analysis.render import figures
+from fedsim.analysis.render.html import HtmlReportSection, page
 from fedsim.analysis.tuning import TUNING_FILE as TUNING
+from fedsim.analysis.views.chart import name_methods, render_panels_png
 from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write
@@ -58,7 +59,7 @@ def write_comparison_files(comparison: Comparison) -> None:
         comparison.folder / paper_table.TABLE_CSV_FILE, paper_table.format_comparison_as_csv(comparison).encode()
     )
     if panels:
-        atomic_write(comparison.folder / PDF_FILE, paper_figure.render_vector_figure(title, panels, "pdf"))
+        atomic_write(comparison.folder / PDF_FILE, figures.render_vector_figure(title, panels, "pdf"))
 
 
 def write_tuning_report(folder: Path, comparisons: Mapping[str, Comparison]) -> list[HtmlReportSection]:

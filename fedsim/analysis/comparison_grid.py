@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedsim.analysis.comparison import ComparedRun, Comparison
-from fedsim.analysis.curves.plot import MetricCurvesFigure, write_study_figure
-from fedsim.analysis.main_table import formats
-from fedsim.analysis.main_table.model import MainTable, TableOptions, build_table
 from fedsim.analysis.paper_table import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
-from fedsim.analysis.run_set import RunSet, is_fraction
-from fedsim.analysis.run_sources import read_run_folders
+from fedsim.analysis.results.main_table import MainTable, TableOptions, build_table
+from fedsim.analysis.results.run_set import RunSet, is_fraction
+from fedsim.analysis.results.run_sources import read_run_folders
+from fedsim.analysis.views.curves import MetricCurvesFigure, write_study_figure
+from fedsim.analysis.views.main_table import FORMATS, format_as_text, to_frame
 from fedsim.core import ScenarioError
 from fedsim.scenario.figure import Figure
 from fedsim.system.files import atomic_write
@@ -72,7 +72,7 @@ class ComparisonGrid:
     @property
     def table(self) -> pd.DataFrame:
         """The main metric's mean and standard deviation, with methods in rows and settings in columns."""
-        return formats.to_frame(self._main_table)
+        return to_frame(self._main_table)
 
     def plot(self) -> matplotlib.figure.Figure:
         """Return a Matplotlib figure with the learning curves of each setting."""
@@ -114,13 +114,13 @@ def write_grid_files(grid: ComparisonGrid) -> None:
         log.warning("%s was not written: %s", TEX_FILE, error)
         return
     for name, kind in ((TEX_FILE, "latex"), (MARKDOWN_FILE, "markdown"), (TABLE_CSV_FILE, "csv")):
-        atomic_write(grid.folder / name, formats.FORMATS[kind](table).encode())
+        atomic_write(grid.folder / name, FORMATS[kind](table).encode())
     write_study_figure(grid.folder, [entry.outcome for entry in grid.entries], grid._figure_options)
 
 
 def format_grid_as_text(grid: ComparisonGrid) -> str:
     """Return a study's main table for a terminal, or an empty string if no run has a result."""
     try:
-        return formats.format_as_text(grid._main_table)
+        return format_as_text(grid._main_table)
     except ScenarioError:
         return ""

@@ -11,9 +11,9 @@ from matplotlib import rc_context
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
-from fedsim.analysis.confidence_bands import compute_confidence_band
-from fedsim.analysis.figures import ForestPlot, MetricSubplot, draw_panel_grid
-from fedsim.analysis.tables import TextTable, make_html_scrollable
+from fedsim.analysis.results.confidence_bands import compute_confidence_band
+from fedsim.analysis.views.chart import ForestPlot, MetricSubplot, draw_panel_grid
+from fedsim.analysis.views.table import TextTable, make_html_scrollable
 from fedsim.metrics.declarations import read_declaration, select_metrics
 from fedsim.metrics.registry import MAIN_METRICS, format_unit, get_display_name, get_metric_bounds
 from fedsim.metrics.validity import NOT_MEASURED, is_measured

@@ -13,14 +13,14 @@ from textwrap import wrap
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.comparison import list_preparations
-from fedsim.analysis.paired_statistics import (
+from fedsim.analysis.results.paired_statistics import (
     CONFIDENCE_LEVEL,
     ConfidenceInterval,
     compute_median_rounds_to_target,
     paired_difference,
 )
-from fedsim.analysis.preparation import Preparations
-from fedsim.analysis.tables import choose_digits
+from fedsim.analysis.results.preparation import Preparations
+from fedsim.analysis.views.table import choose_digits
 from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.metrics.registry import format_unit, get_display_name
 from fedsim.metrics.validity import NOT_MEASURED

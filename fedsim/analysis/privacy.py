@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedsim.analysis.confidence_bands import compute_confidence_band
-from fedsim.analysis.figures import MetricSubplot
-from fedsim.analysis.tables import TextTable
+from fedsim.analysis.results.confidence_bands import compute_confidence_band
 from fedsim.analysis.tenths import Summaries
+from fedsim.analysis.views.chart import MetricSubplot
+from fedsim.analysis.views.table import TextTable
 from fedsim.privacy.description import describe_guarantee
 
 

@@ -10,11 +10,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.curves.plot import FIGURE_FORMATS, FigureFormat, MetricCurvesFigure
-from fedsim.analysis.main_table import formats
-from fedsim.analysis.main_table.model import TableOptions, build_table
-from fedsim.analysis.run_set import RunSet
-from fedsim.analysis.run_sources import load_scenario_argument, open_runs
+from fedsim.analysis.results.main_table import TableOptions, build_table
+from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.results.run_sources import load_scenario_argument, open_runs
+from fedsim.analysis.views.curves import FIGURE_FORMATS, FigureFormat, MetricCurvesFigure
+from fedsim.analysis.views.main_table import FORMATS, choose_format, to_frame
 from fedsim.core import ScenarioError
 from fedsim.scenario.figure import BANDS, WIDTHS, Figure
 from fedsim.system.files import atomic_write
@@ -86,7 +86,7 @@ def table(
         frame.xs("mean", axis=1, level="statistic")
     """
     path = None if out is None else Path(out)
-    kind = formats.choose_format(format, path)
+    kind = choose_format(format, path)
     options = TableOptions(
         rows=_split_names(rows),
         columns=_split_names(columns),
@@ -107,8 +107,8 @@ def table(
     with open_runs(arguments, store, load_scenario_argument(arguments)) as (database, found):
         result = build_table(RunSet(database, found, _list_wanted_values(where)), options)
     if path is not None:
-        atomic_write(path, formats.FORMATS[kind](result).encode())
-    return formats.to_frame(result) if format is None else formats.FORMATS[kind](result)
+        atomic_write(path, FORMATS[kind](result).encode())
+    return to_frame(result) if format is None else FORMATS[kind](result)
 
 
 def figure(

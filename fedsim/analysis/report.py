@@ -17,25 +17,22 @@ from typing import Any, Literal
 
 import numpy as np
 
-from fedsim.analysis import paper_figure
-from fedsim.analysis.client_graph import read_client_graph
-from fedsim.analysis.confidence_bands import ConfidenceBand, compute_confidence_band
-from fedsim.analysis.figures import ForestPlot, MetricSubplot, name_methods, render_panels_png
-from fedsim.analysis.page.page import HtmlReportSection, page
-from fedsim.analysis.participation import compute_participation_grid
 from fedsim.analysis.pictures.canvas import DPI, create_figure, render_png
 from fedsim.analysis.pictures.client_clusters import draw_client_clusters, read_cluster_assignments
 from fedsim.analysis.pictures.client_graph import draw_client_graphs
 from fedsim.analysis.pictures.heat_maps import draw_participation_heat_maps
-from fedsim.analysis.preparation import Preparations
-from fedsim.analysis.results import Results, reduce_curve
-from fedsim.analysis.run_grouping import (
-    IGNORED_SECTIONS,
-    find_common_scenario_name,
-    flatten_yaml,
-)
-from fedsim.analysis.run_set import RunSet
-from fedsim.analysis.tables import (
+from fedsim.analysis.render import figures
+from fedsim.analysis.render.html import HtmlReportSection, page
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_confidence_band
+from fedsim.analysis.results.grouped import Results, reduce_curve
+from fedsim.analysis.results.participation import compute_participation_grid
+from fedsim.analysis.results.preparation import Preparations
+from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, find_common_scenario_name, flatten_yaml
+from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.results.vectors import read_client_graph
+from fedsim.analysis.views.budgets import TrainingBudgetCurves
+from fedsim.analysis.views.chart import ForestPlot, MetricSubplot, name_methods, render_panels_png
+from fedsim.analysis.views.table import (
     MEAN_HEADING,
     TextTable,
     choose_digits,
@@ -43,13 +40,8 @@ from fedsim.analysis.tables import (
     format_mean_with_interval,
     format_number,
 )
-from fedsim.analysis.training_budgets import (
-    TrainingBudgetCurves,
-)
 from fedsim.core import ScenarioError
-from fedsim.metrics.registry import (
-    get_display_name,
-)
+from fedsim.metrics.registry import get_display_name
 from fedsim.store.database import RunRow, Store
 from fedsim.system.terminal import escape_control_characters
 
@@ -296,7 +288,7 @@ class Report:
         """Return the report's metric curves and differences to the baseline as a PDF or SVG figure for a paper."""
         if not self.panels:
             raise ScenarioError("the selected runs have no metrics to plot yet; wait for their first evaluation")
-        return paper_figure.render_vector_figure(escape_control_characters(self.title), self._named_panels, kind)
+        return figures.render_vector_figure(escape_control_characters(self.title), self._named_panels, kind)
 
     def to_png(self) -> bytes:
         """Return the report as one PNG with the curves, participation, tables and provenance."""

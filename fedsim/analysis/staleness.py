@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.confidence_bands import compute_confidence_band
-from fedsim.analysis.figures import MetricSubplot
+from fedsim.analysis.results.confidence_bands import compute_confidence_band
+from fedsim.analysis.views.chart import MetricSubplot
 
 STALENESS_KEY = "staleness"
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.confidence_bands import ConfidenceBand, compute_confidence_band
-from fedsim.analysis.figures import MetricSubplot
-from fedsim.analysis.tables import TextTable
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_confidence_band
+from fedsim.analysis.views.chart import MetricSubplot
+from fedsim.analysis.views.table import TextTable
 from fedsim.metrics.registry import get_metric_bounds, get_metric_or_placeholder
 from fedsim.metrics.tenths import AXIS, TENTHS, collect_tenths
 

@@ -12,11 +12,11 @@ from fastapi.responses import JSONResponse, PlainTextResponse, StreamingResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 from pydantic import StringConstraints
 
-from fedsim.analysis import per_client
-from fedsim.analysis.client_graph import ClientGraph, read_client_graph
-from fedsim.analysis.participation import compute_participation_grid, summarize_client_participation
-from fedsim.analysis.run_grouping import find_distinguishing_settings
-from fedsim.analysis.run_set import RunSet
+from fedsim.analysis.results.participation import compute_participation_grid, summarize_client_participation
+from fedsim.analysis.results.run_grouping import find_distinguishing_settings
+from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.results.vectors import ClientGraph, read_client_graph
+from fedsim.analysis.views.clients import build_client_score_plot_data
 from fedsim.core import ScenarioError
 from fedsim.metrics.csv_escaping import escape_spreadsheet_formula
 from fedsim.metrics.event_json import to_json_types
@@ -326,7 +326,7 @@ def _add_client_statistics_routes(router: APIRouter, state: ServiceState) -> Non
     def client_scores(run: str) -> dict[str, Any]:
         """Return curves of the latest per-client evaluation: by percentile, participation probability and absence."""
         state.read_run(run)
-        return per_client.build_client_score_plot_data(state.store, run)
+        return build_client_score_plot_data(state.store, run)
 
     @router.get("/runs/{run}/graph", responses=NOT_FOUND_ERROR)
     def graph(run: str) -> ClientGraph | None:

@@ -71,7 +71,7 @@ class MetricNamesJavaScriptFile(DashboardStaticFile):
 
 ASSETS = {name: DashboardStaticFile("fedsim.service", f"static/{name}") for name in DASHBOARD_FILES} | {
     "words.js": MetricNamesJavaScriptFile("fedsim.metrics", "words.js"),
-    "look.css": DashboardStaticFile("fedsim.analysis", "page/look.css"),
+    "look.css": DashboardStaticFile("fedsim.analysis", "render/look.css"),
     "plotly.min.js": DashboardStaticFile("plotly", "package_data/plotly.min.js"),
 }
 """All files that are served, by their name under /static/."""

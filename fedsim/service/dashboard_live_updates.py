@@ -10,8 +10,8 @@ import anyio
 from anyio.to_thread import run_sync
 from fastapi.sse import ServerSentEvent
 
-from fedsim.analysis.run_set import RunSet
-from fedsim.analysis.variance import AVERAGED, WINDOW, average_recent_rounds, is_estimate
+from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.results.variance import AVERAGED, WINDOW, average_recent_rounds, is_estimate
 from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric

@@ -10,18 +10,14 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.analysis.confidence_bands import align_curves_by_round, choose_band
-from fedsim.analysis.digits import Digits
-from fedsim.analysis.main_table.formats import to_json
-from fedsim.analysis.main_table.model import TableOptions, build_table
-from fedsim.analysis.paired_statistics import (
-    CONFIDENCE_LEVEL,
-    ConfidenceInterval,
-    Paired,
-)
-from fedsim.analysis.results import Results
-from fedsim.analysis.run_set import METHOD, RunSet, is_fraction, list_axes, shorten_key
-from fedsim.analysis.tables import choose_digits
+from fedsim.analysis.results.confidence_bands import align_curves_by_round, choose_band
+from fedsim.analysis.results.digits import Digits
+from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.main_table import TableOptions, build_table
+from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval, Paired
+from fedsim.analysis.results.run_set import METHOD, RunSet, is_fraction, list_axes, shorten_key
+from fedsim.analysis.views.main_table import to_json
+from fedsim.analysis.views.table import choose_digits
 from fedsim.service.curve_downsampling import select_downsampled_indices
 from fedsim.service.run_index import IDS_PER_QUERY
 from fedsim.store.database import Store

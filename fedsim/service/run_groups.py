@@ -17,11 +17,19 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.confidence_bands import compute_confidence_band
-from fedsim.analysis.digits import Digits
-from fedsim.analysis.results import Results
-from fedsim.analysis.run_set import METHOD, NO_VALUE, RecordedRun, RunSet, list_axes, shorten_key, sort_naturally
-from fedsim.analysis.variance import AVERAGED, is_estimate
+from fedsim.analysis.results.confidence_bands import compute_confidence_band
+from fedsim.analysis.results.digits import Digits
+from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.run_set import (
+    METHOD,
+    NO_VALUE,
+    RecordedRun,
+    RunSet,
+    list_axes,
+    shorten_key,
+    sort_naturally,
+)
+from fedsim.analysis.results.variance import AVERAGED, is_estimate
 from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import get_display_name, get_metric_bounds

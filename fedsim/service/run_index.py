@@ -6,7 +6,7 @@ import threading
 
 from sqlalchemy import select
 
-from fedsim.analysis.run_set import RecordedRun, RunSet
+from fedsim.analysis.results.run_set import RecordedRun, RunSet
 from fedsim.store.database import Store
 from fedsim.store.queries import RUNS
 

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from fedsim.analysis.run_set import format_key_value
+from fedsim.analysis.results.run_set import format_key_value
 from fedsim.core import ScenarioError
 from fedsim.scenario import Scenario, Variant, to_mapping
 from fedsim.scenario.paper_names import TAG_KEYS, find_method_parts, flatten_settings, format_method_name

@@ -12,8 +12,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.analysis.results.study_plan import PLAN_FILE
 from fedsim.analysis.run_result import SUCCESS_STATUSES, RunResult
-from fedsim.analysis.study_plan import PLAN_FILE
 from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFiniteError, ScenarioError
 from fedsim.core.config.input_files import (
     HashedInputFile,

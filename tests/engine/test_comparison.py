@@ -12,7 +12,7 @@ import pytest
 
 import fedsim
 from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue, build_comparison_tables
-from fedsim.analysis.paired_statistics import RoundsToTarget
+from fedsim.analysis.results.paired_statistics import RoundsToTarget
 from fedsim.analysis.run_result import RunResult
 from fedsim.backends.ray import session as ray_session
 from fedsim.core import ScenarioError
@@ -53,7 +53,7 @@ NOISY: dict[str, Any] = {
 def toy(tmp_path_factory: pytest.TempPathFactory) -> Comparison:
     with pytest.MonkeyPatch.context() as patch:  # Only the figures of `noisy` are checked, and drawing is slow.
         patch.setattr("fedsim.analysis.comparison_files.render_panels_png", lambda *_: b"")
-        patch.setattr("fedsim.analysis.paper_figure.render_vector_figure", lambda *_: b"")
+        patch.setattr("fedsim.analysis.render.figures.render_vector_figure", lambda *_: b"")
         return fedsim.compare(TOY, ["fedavg", "mifa"], seeds=2, out=tmp_path_factory.mktemp("toy") / "all")
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fedsim.analysis.curves.plot import MetricCurvesFigure
+from fedsim.analysis.views.curves import MetricCurvesFigure
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.metrics import Evaluated, Event, RoundDone

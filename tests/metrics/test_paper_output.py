@@ -14,17 +14,17 @@ import pandas as pd
 import pytest
 
 from fedsim.analysis.comparison import ComparedRun, Comparison, build_comparison_tables
-from fedsim.analysis.confidence_bands import compute_confidence_band
-from fedsim.analysis.figures import ForestPlot, MetricSubplot
-from fedsim.analysis.paired_statistics import paired_difference
-from fedsim.analysis.paper_figure import COLUMN_WIDTH, TEXT_WIDTH, render_vector_figure
 from fedsim.analysis.paper_table import (
     find_significantly_best_strategy,
     format_comparison_as_csv,
     format_comparison_as_latex,
     format_comparison_as_markdown,
 )
+from fedsim.analysis.render.figures import COLUMN_WIDTH, TEXT_WIDTH, render_vector_figure
+from fedsim.analysis.results.confidence_bands import compute_confidence_band
+from fedsim.analysis.results.paired_statistics import paired_difference
 from fedsim.analysis.run_result import RunResult
+from fedsim.analysis.views.chart import ForestPlot, MetricSubplot
 from fedsim.metrics import Evaluated, RunEnded
 from fedsim.store.database import Store
 from tests.metrics.conftest import started
@@ -202,7 +202,7 @@ def test_loss_band_is_clipped_at_0(tmp_path: Path) -> None:
 def test_axes_show_whole_rounds_and_units() -> None:
     from matplotlib.figure import Figure
 
-    from fedsim.analysis.figures import draw_curves
+    from fedsim.analysis.views.chart import draw_curves
 
     one = compute_confidence_band([(np.array([0, 1, 2]), np.array([1.0, 2.0, 2.0]))])
     axes = Figure().add_subplot()

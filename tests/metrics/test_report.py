@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedsim.analysis.curves.plot import MetricCurvesFigure
-from fedsim.analysis.figures import ForestPlot
-from fedsim.analysis.paired_statistics import paired_difference
 from fedsim.analysis.report import Report, build_report
+from fedsim.analysis.results.paired_statistics import paired_difference
+from fedsim.analysis.views.chart import ForestPlot
+from fedsim.analysis.views.curves import MetricCurvesFigure
 from fedsim.core import ScenarioError
 from fedsim.metrics import Evaluated, Event, RoundDone, RunEnded
 from fedsim.scenario.figure import Figure

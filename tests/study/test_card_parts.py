@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 from scipy.stats import ttest_rel
 
-from fedsim.analysis.cards.summary import format_as_latex, read_values
-from fedsim.analysis.tables import TextTable
+from fedsim.analysis.views.card import format_as_latex, read_values
+from fedsim.analysis.views.table import TextTable
 from fedsim.cli import main
 from fedsim.study.cards.added_methods import add_methods
 from fedsim.study.cards.progress import Progress

@@ -13,7 +13,7 @@ from matplotlib.image import imread
 
 import fedsim
 from fedsim.analysis.pictures.tuning import draw_tuning
-from fedsim.analysis.study_plan import PLAN_FILE
+from fedsim.analysis.results.study_plan import PLAN_FILE
 from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
 from fedsim.cli import main
 from fedsim.service.app import create_app
@@ -39,7 +39,7 @@ def compare(folder, *options):
     out = folder / "out"
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()) as printed:
         patch.setattr("fedsim.analysis.comparison_files.render_panels_png", lambda *_: b"")
-        patch.setattr("fedsim.analysis.paper_figure.render_vector_figure", lambda *_: b"")
+        patch.setattr("fedsim.analysis.render.figures.render_vector_figure", lambda *_: b"")
         assert main(["compare", str(folder / "s.yaml"), "--seeds=1", "--parallel=1", f"--out={out}", *options]) == 0
     files = {name: (out / name).read_text() for name in VIEWS[1:4] if (out / name).exists()}
     return {"terminal": printed.getvalue(), **files, **{name: fedsim.table(out, format=name) for name in VIEWS[4:]}}

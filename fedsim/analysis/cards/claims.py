@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from math import isfinite
 from typing import Any, Literal
 
-from fedsim.analysis.paired_statistics import (
+from fedsim.analysis.results.paired_statistics import (
     CONFIDENCE_LEVEL,
     PairedDifference,
     RoundsToTarget,

@@ -7,14 +7,14 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from fedsim.analysis import paper_figure
 from fedsim.analysis.cards.result import PaperReproductionResult
-from fedsim.analysis.cards.summary import format_as_latex
 from fedsim.analysis.comparison import list_preparations
 from fedsim.analysis.comparison_files import write_tuning_report
-from fedsim.analysis.figures import render_panels_png
-from fedsim.analysis.page.page import HtmlReportSection, page
 from fedsim.analysis.paper_table import escape_latex
+from fedsim.analysis.render import figures
+from fedsim.analysis.render.html import HtmlReportSection, page
+from fedsim.analysis.views.card import format_as_latex
+from fedsim.analysis.views.chart import render_panels_png
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write
@@ -54,4 +54,4 @@ def write_paper_reproduction_files(result: PaperReproductionResult) -> None:
     if result.panels:
         title = escape_control_characters(title)
         atomic_write(folder / PNG_FILE, render_panels_png(title, result.panels))
-        atomic_write(folder / SVG_FILE, paper_figure.render_vector_figure(title, result.panels, "svg"))
+        atomic_write(folder / SVG_FILE, figures.render_vector_figure(title, result.panels, "svg"))

@@ -16,23 +16,23 @@ from fedsim.analysis.cards.claims import (
     check_rounds_to_target_claim,
 )
 from fedsim.analysis.cards.records import RunRecord
-from fedsim.analysis.cards.summary import (
-    build_difference_tables,
-    build_summary_table,
-    name_level,
-    read_rounds_to_target,
-    read_values,
-)
 from fedsim.analysis.comparison import (
     Comparison,
     build_comparison_tables,
     list_preparations,
     list_time_and_update_count_tables,
 )
-from fedsim.analysis.figures import AxisOptions, ForestPlot, MetricSubplot
-from fedsim.analysis.paired_statistics import compute_t_confidence_interval
+from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.run_result import NOT_RUN
-from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval
+from fedsim.analysis.views.card import (
+    build_difference_tables,
+    build_summary_table,
+    name_level,
+    read_rounds_to_target,
+    read_values,
+)
+from fedsim.analysis.views.chart import AxisOptions, ForestPlot, MetricSubplot
+from fedsim.analysis.views.table import TextTable, format_difference_with_interval, format_mean_with_interval
 from fedsim.metrics.registry import get_display_name
 from fedsim.scenario.card import Card, PublishedResult
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, describe_metric_and_round

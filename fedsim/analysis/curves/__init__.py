@@ -1,1 +1,1 @@
-"""Custom figures: the user chooses the metrics, the x axis, and a scenario key that splits the runs into panels."""
+"""The old path of `fedsim.scenario.figure`."""

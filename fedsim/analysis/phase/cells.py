@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.paired_statistics import ConfidenceInterval, compute_t_confidence_interval
+from fedsim.analysis.results.paired_statistics import ConfidenceInterval, compute_t_confidence_interval
 from fedsim.core.contracts import Vector
 
 MIN_ERROR = 1e-12

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.analysis.paired_statistics import ConfidenceInterval, compute_t_confidence_interval
 from fedsim.analysis.phase.cells import PhaseDiagramAxis, PhaseDiagramCell
+from fedsim.analysis.results.paired_statistics import ConfidenceInterval, compute_t_confidence_interval
 from fedsim.analysis.run_result import RunResult
-from fedsim.analysis.tables import TextTable
+from fedsim.analysis.views.table import TextTable
 from fedsim.core.contracts import Vector
 
 if TYPE_CHECKING:

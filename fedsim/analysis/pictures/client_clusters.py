@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.analysis.figures import COLORS
 from fedsim.analysis.pictures.canvas import create_figure, render_png
+from fedsim.analysis.results.methods import COLORS
 from fedsim.store.database import Store
 from fedsim.system.plot_style import TEXT_COLOR
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fedsim.analysis.client_graph import ClientGraph
 from fedsim.analysis.pictures.canvas import create_figure, render_png
+from fedsim.analysis.results.vectors import ClientGraph
 
 MAX_LABELED_CLIENTS = 40
 

@@ -223,8 +223,8 @@ def _naming_the_across_option() -> Iterator[None]:
 
 def _print_grid(grid: ComparisonGrid) -> None:
     from fedsim.analysis.comparison_grid import SETTINGS_FOLDER, format_grid_as_text
-    from fedsim.analysis.curves.plot import FIGURE_FILE
     from fedsim.analysis.paper_table import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
+    from fedsim.analysis.views.curves import FIGURE_FILE
 
     for label, comparison in grid.comparisons.items():
         if comparison.tuning is not None and comparison.tuning.budget is None:

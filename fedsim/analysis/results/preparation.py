@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from fedsim.analysis.tables import TextTable, choose_digits
 from fedsim.analysis.tuning import BUDGET_SPENT, GridSearchResults, TuningCandidateResult
+from fedsim.analysis.views.table import TextTable, choose_digits
 
 NOT_TUNED = "Not tuned. For a fair comparison, add `tune: {budget: 24}` to the scenario."
 

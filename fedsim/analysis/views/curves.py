@@ -12,17 +12,13 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from fedsim.analysis import paper_figure
-from fedsim.analysis.confidence_bands import ConfidenceBand, choose_band, compute_confidence_band
-from fedsim.analysis.curves.x_axis import get_metric_for_axis, replace_rounds_axis_with_metric
-from fedsim.analysis.figures import AxisOptions, MetricSubplot, needs_log_x_axis, render_panels_png
-from fedsim.analysis.main_table.values import Measure
-from fedsim.analysis.page import page
-from fedsim.analysis.per_client import note_training_examples
-from fedsim.analysis.results import Results
-from fedsim.analysis.run_grouping import find_common_scenario_name
-from fedsim.analysis.run_result import RunResult
-from fedsim.analysis.run_set import (
+from fedsim.analysis.render import figures
+from fedsim.analysis.render.html import page
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, choose_band, compute_confidence_band
+from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.measures import Measure
+from fedsim.analysis.results.run_grouping import find_common_scenario_name
+from fedsim.analysis.results.run_set import (
     METHOD,
     Coordinates,
     RecordedRun,
@@ -33,8 +29,12 @@ from fedsim.analysis.run_set import (
     pick_run_per_seed,
     shorten_key,
 )
-from fedsim.analysis.run_sources import read_run_folders
-from fedsim.analysis.variance import AVERAGED, is_estimate
+from fedsim.analysis.results.run_sources import read_run_folders
+from fedsim.analysis.results.variance import AVERAGED, is_estimate
+from fedsim.analysis.results.x_axis import get_metric_for_axis, replace_rounds_axis_with_metric
+from fedsim.analysis.run_result import RunResult
+from fedsim.analysis.views.chart import AxisOptions, MetricSubplot, needs_log_x_axis, render_panels_png
+from fedsim.analysis.views.clients import note_training_examples
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import get_metric_bounds
 from fedsim.metrics.validity import is_global_model_untrained
@@ -274,14 +274,14 @@ class MetricCurvesFigure:
         if kind == "html":
             self._check_html_options()
             return page(self.title, panels).encode()
-        return paper_figure.render_vector_figure(title, panels, kind, self.config.width, self.config.title)
+        return figures.render_vector_figure(title, panels, kind, self.config.width, self.config.title)
 
     def draw(self) -> matplotlib.figure.Figure:
         """Return the figure as `render` writes it to a PDF."""
         from fedsim.analysis.notebook import NotebookFigure
 
         figure = NotebookFigure()
-        paper_figure.draw_paper_figure(figure, self.panels, self.config.width, self.config.title)
+        figures.draw_paper_figure(figure, self.panels, self.config.width, self.config.title)
         return figure
 
     def _check_html_options(self) -> None:

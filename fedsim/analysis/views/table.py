@@ -8,8 +8,8 @@ from html import escape
 from math import isfinite
 from typing import Any
 
-from fedsim.analysis.digits import Digits
-from fedsim.analysis.paired_statistics import ConfidenceInterval, PairedDifference
+from fedsim.analysis.results.digits import Digits
+from fedsim.analysis.results.paired_statistics import ConfidenceInterval, PairedDifference
 from fedsim.metrics.registry import get_metric_bounds
 
 MEAN_HEADING = "mean ± 95 % CI"

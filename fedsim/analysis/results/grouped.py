@@ -13,23 +13,29 @@ from math import nan
 
 import numpy as np
 
-from fedsim.analysis.confidence_bands import ConfidenceBand, compute_confidence_band
-from fedsim.analysis.figures import ForestPlot, MetricSubplot
-from fedsim.analysis.paired_statistics import Paired
-from fedsim.analysis.per_client import build_client_score_plots, note_training_examples, read_client_scores
 from fedsim.analysis.privacy import build_privacy_plots, build_privacy_tables
-from fedsim.analysis.run_grouping import label_groups
-from fedsim.analysis.run_set import RecordedRun, RunSet, get_global_model_metric, pick_run_per_seed
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_confidence_band
+from fedsim.analysis.results.paired_statistics import Paired
+from fedsim.analysis.results.run_grouping import label_groups
+from fedsim.analysis.results.run_set import RecordedRun, RunSet, get_global_model_metric, pick_run_per_seed
+from fedsim.analysis.results.variance import (
+    AVERAGED,
+    average_recent_rounds,
+    describe_rounds,
+    explain_estimates,
+    is_estimate,
+)
 from fedsim.analysis.staleness import build_staleness_panels
-from fedsim.analysis.tables import TextTable
 from fedsim.analysis.tenths import Summaries, build_tenth_plots, build_tenth_tables
-from fedsim.analysis.training_budgets import (
+from fedsim.analysis.views.budgets import (
     BUDGET_METRICS,
     TrainingBudgetCurves,
     add_time_and_update_count_plots,
     build_budget_curves,
 )
-from fedsim.analysis.variance import AVERAGED, average_recent_rounds, describe_rounds, explain_estimates, is_estimate
+from fedsim.analysis.views.chart import ForestPlot, MetricSubplot
+from fedsim.analysis.views.clients import build_client_score_plots, note_training_examples, read_client_scores
+from fedsim.analysis.views.table import TextTable
 from fedsim.metrics.declarations import RANKED_ON_REQUEST, select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, Reduction

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from html import escape
 from importlib.resources import files
 
-from fedsim.analysis.figures import ForestPlot, MetricSubplot, collect_styles, describe_panel_bands
-from fedsim.analysis.page import chart
-from fedsim.analysis.tables import TextTable
+from fedsim.analysis.render.html_charts import NUM_CURVE_STYLES, render_forest_plot, render_line_chart_html
+from fedsim.analysis.views.chart import ForestPlot, MetricSubplot, collect_styles, describe_panel_bands
+from fedsim.analysis.views.table import TextTable
 from fedsim.system.terminal import escape_control_characters
 
 
@@ -70,14 +70,12 @@ def page(title: str, panels: Sequence[MetricSubplot | ForestPlot], sections: Seq
     labels, caption = collect_styles(panels), describe_panel_bands(panels)
     sample = '<svg viewBox="0 0 28 8" width="28" height="8" aria-hidden="true"><path d="M0 4h28"/></svg>'
     legend = "".join(
-        f'<li><button type="button" aria-pressed="true" data-curve="{k}" class="c{k % chart.NUM_CURVE_STYLES}">{sample}'
+        f'<li><button type="button" aria-pressed="true" data-curve="{k}" class="c{k % NUM_CURVE_STYLES}">{sample}'
         f"{escape(label)}</button></li>"
         for label, k in labels.items()
     )
     charts = "".join(
-        chart.render_line_chart_html(panel, labels)
-        if isinstance(panel, MetricSubplot)
-        else chart.render_forest_plot(panel, labels)
+        render_line_chart_html(panel, labels) if isinstance(panel, MetricSubplot) else render_forest_plot(panel, labels)
         for panel in panels
     )
     links = "".join(

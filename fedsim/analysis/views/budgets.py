@@ -12,19 +12,17 @@ from math import nan
 
 import numpy as np
 
-from fedsim.analysis.confidence_bands import ConfidenceBand, Vector, compute_confidence_band
-from fedsim.analysis.curves.x_axis import (
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, Vector, compute_confidence_band
+from fedsim.analysis.results.paired_statistics import Paired
+from fedsim.analysis.results.x_axis import (
     TIME_AXIS,
     UPDATES_AXIS,
     MetricSeries,
     convert_metric_to_x_coordinates,
     get_metric_for_axis,
 )
-from fedsim.analysis.figures import ForestPlot, MetricSubplot
-from fedsim.analysis.paired_statistics import (
-    Paired,
-)
-from fedsim.analysis.tables import (
+from fedsim.analysis.views.chart import ForestPlot, MetricSubplot
+from fedsim.analysis.views.table import (
     MEAN_HEADING,
     TextTable,
     format_difference_with_interval,

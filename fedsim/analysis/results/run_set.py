@@ -18,12 +18,12 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.curve_styles import assign_styles
 from fedsim.analysis.frames import find_database_with_all_metrics, open_database_for_reading, read_rounds_csv
-from fedsim.analysis.run_grouping import IGNORED_SECTIONS, MAX_CACHED_LENGTH, SECTION_PATTERN, flatten_yaml
+from fedsim.analysis.results.methods import assign_styles
+from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, MAX_CACHED_LENGTH, SECTION_PATTERN, flatten_yaml
+from fedsim.analysis.results.study_plan import PlanEntry, read_plan
+from fedsim.analysis.results.variance import define_for_runs, is_estimate, scale_by_server_rate
 from fedsim.analysis.run_result import SUCCESS_STATUSES
-from fedsim.analysis.study_plan import PlanEntry, read_plan
-from fedsim.analysis.variance import define_for_runs, is_estimate, scale_by_server_rate
 from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.metrics.client_scores import SHARED_TEST_SET

@@ -11,10 +11,10 @@ from html import escape
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.analysis.confidence_bands import ConfidenceBand
-from fedsim.analysis.figures import ForestPlot, MetricSubplot
-from fedsim.analysis.page.axis import ChartAxis
-from fedsim.analysis.tables import format_difference_with_interval, format_number
+from fedsim.analysis.render.axis import ChartAxis
+from fedsim.analysis.results.confidence_bands import ConfidenceBand
+from fedsim.analysis.views.chart import ForestPlot, MetricSubplot
+from fedsim.analysis.views.table import format_difference_with_interval, format_number
 from fedsim.metrics.registry import get_metric_or_placeholder
 
 NUM_CURVE_STYLES = 8

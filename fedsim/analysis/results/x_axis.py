@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedsim.analysis.confidence_bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
-from fedsim.analysis.figures import MetricSubplot
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
+from fedsim.analysis.views.chart import MetricSubplot
 from fedsim.metrics.registry import get_metric_or_placeholder
 
 MetricSeries = tuple[Rounds, Vector]

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedsim.analysis.confidence_bands import ConfidenceBand, describe_bands
-from fedsim.analysis.curve_styles import COLORS as COLORS
-from fedsim.analysis.curve_styles import DASHES as DASHES
-from fedsim.analysis.curve_styles import get_line_style
-from fedsim.analysis.paired_statistics import PairedDifference
 from fedsim.analysis.pictures.canvas import create_figure, render_png
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, describe_bands
+from fedsim.analysis.results.methods import COLORS as COLORS
+from fedsim.analysis.results.methods import DASHES as DASHES
+from fedsim.analysis.results.methods import get_line_style
+from fedsim.analysis.results.paired_statistics import PairedDifference
 from fedsim.metrics.registry import format_unit, get_display_name, get_metric_definition, get_metric_or_placeholder
 from fedsim.system.plot_style import AXIS_COLOR, STYLE, label_log_axis_with_plain_numbers
 

@@ -13,15 +13,15 @@ from typing import Literal, get_args
 
 import numpy as np
 
-from fedsim.analysis.main_table.values import DIVERGED, UNREACHED, Measure, Sample, parse_amount, parse_budget
-from fedsim.analysis.paired_statistics import (
+from fedsim.analysis.results.measures import DIVERGED, UNREACHED, Measure, Sample, parse_amount, parse_budget
+from fedsim.analysis.results.paired_statistics import (
     CONFIDENCE_LEVEL,
     Paired,
     PairedRounds,
     compute_t_confidence_interval,
 )
-from fedsim.analysis.preparation import Preparations
-from fedsim.analysis.run_set import (
+from fedsim.analysis.results.preparation import Preparations
+from fedsim.analysis.results.run_set import (
     METHOD,
     Coordinates,
     RecordedRun,
@@ -32,8 +32,8 @@ from fedsim.analysis.run_set import (
     list_differing_keys,
     pick_run_per_seed,
 )
-from fedsim.analysis.run_sources import MISSING
-from fedsim.analysis.variance import explain_estimates, is_estimate
+from fedsim.analysis.results.run_sources import MISSING
+from fedsim.analysis.results.variance import explain_estimates, is_estimate
 from fedsim.core import ScenarioError
 from fedsim.metrics.client_scores import SHARED_TEST_SET
 from fedsim.privacy.description import describe_units_of_epsilon

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.frames import choose_results_database, open_database_for_reading, select_runs
-from fedsim.analysis.run_grouping import flatten_yaml
-from fedsim.analysis.study_plan import read_plan
+from fedsim.analysis.results.run_grouping import flatten_yaml
+from fedsim.analysis.results.study_plan import read_plan
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.metrics.summary import read_summary

@@ -9,15 +9,20 @@ from math import nan
 
 from fedsim.analysis.cards.records import RunRecord
 from fedsim.analysis.comparison import Comparison, name_difference
-from fedsim.analysis.paired_statistics import (
+from fedsim.analysis.paper_table import escape_latex, fit_tabular_to_line
+from fedsim.analysis.results.paired_statistics import (
     Paired,
     RoundsToTarget,
     compute_median_rounds_to_target,
     compute_t_confidence_interval,
 )
-from fedsim.analysis.paper_table import escape_latex, fit_tabular_to_line
 from fedsim.analysis.run_result import NOT_RUN, SUCCESS_STATUSES
-from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval, format_number
+from fedsim.analysis.views.table import (
+    TextTable,
+    format_difference_with_interval,
+    format_mean_with_interval,
+    format_number,
+)
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import get_display_name, get_metric_or_placeholder
 from fedsim.metrics.sampling_summary import get_section

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.run_grouping import flatten_yaml
+from fedsim.analysis.results.run_grouping import flatten_yaml
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
 from fedsim.metrics.sampling_summary import compute_squared_rates, get_section

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from sqlalchemy import func, select
 
-from fedsim.analysis.confidence_bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
-from fedsim.analysis.figures import MetricSubplot
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
+from fedsim.analysis.views.chart import MetricSubplot
 from fedsim.metrics.client_scores import (
     CLIENTS,
     ON_TRAINING_EXAMPLES,

@@ -11,12 +11,12 @@ from math import isfinite
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.digits import Digits
-from fedsim.analysis.main_table.model import WORSE, Cell, Column, MainTable
-from fedsim.analysis.main_table.values import UNREACHED
 from fedsim.analysis.paper_table import escape_latex, escape_markdown, fit_tabular_to_line, format_choices_as_markdown
-from fedsim.analysis.run_set import METHOD, format_key_value, shorten_key
-from fedsim.analysis.tables import TextTable, choose_digits
+from fedsim.analysis.results.digits import Digits
+from fedsim.analysis.results.main_table import WORSE, Cell, Column, MainTable
+from fedsim.analysis.results.measures import UNREACHED
+from fedsim.analysis.results.run_set import METHOD, format_key_value, shorten_key
+from fedsim.analysis.views.table import TextTable, choose_digits
 from fedsim.core import ScenarioError
 from fedsim.metrics.csv_escaping import escape_spreadsheet_formula
 from fedsim.system.terminal import escape_control_characters

@@ -9,12 +9,12 @@ from math import isfinite, nan
 
 import numpy as np
 
-from fedsim.analysis.curves.x_axis import convert_metric_to_x_coordinates, get_metric_for_axis
-from fedsim.analysis.paired_statistics import RoundsToTarget, rounds_to_target
-from fedsim.analysis.per_client import note_training_examples
-from fedsim.analysis.results import reduce_curve
-from fedsim.analysis.run_set import RecordedRun, RunSet
-from fedsim.analysis.variance import describe_rounds, is_estimate
+from fedsim.analysis.results.grouped import reduce_curve
+from fedsim.analysis.results.paired_statistics import RoundsToTarget, rounds_to_target
+from fedsim.analysis.results.run_set import RecordedRun, RunSet
+from fedsim.analysis.results.variance import describe_rounds, is_estimate
+from fedsim.analysis.results.x_axis import convert_metric_to_x_coordinates, get_metric_for_axis
+from fedsim.analysis.views.clients import note_training_examples
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import check_target_in_metric_range, get_display_name, get_metric_or_placeholder
 from fedsim.metrics.validity import NOT_MEASURED

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.analysis.paired_statistics import CONFIDENCE_LEVEL, compute_t_critical_value
+from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, compute_t_critical_value
 
 Vector = npt.NDArray[np.float64]
 Rounds = npt.NDArray[np.int64]

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from fedsim.analysis.curve_styles import get_line_style
-from fedsim.analysis.figures import (
+from fedsim.analysis.results.methods import get_line_style
+from fedsim.analysis.views.chart import (
     ForestPlot,
     MetricSubplot,
     collect_styles,

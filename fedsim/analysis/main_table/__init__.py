@@ -1,1 +1,0 @@
-"""The main table of a paper: any keys as rows and columns, and statistics over seeds in the cells."""

@@ -1,0 +1,1 @@
+"""One renderer for each format, and one palette. A renderer knows tables and charts, but no run."""

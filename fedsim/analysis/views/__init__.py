@@ -1,0 +1,1 @@
+"""The values `Table` and `Chart`, and the builders that make them of results. A builder knows no format."""
