@@ -7,9 +7,9 @@ and excluded from the means.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from html import escape
 from math import floor, log10, nan
 from pathlib import Path
@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 import numpy as np
 
 from fedsim.analysis.frames import COLUMNS, load_runs
-from fedsim.analysis.results.confidence_bands import ConfidenceBand, choose_band
+from fedsim.analysis.results.confidence_bands import ConfidenceBand
 from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.methods import Method, Preparation, assign_styles
 from fedsim.analysis.results.paired_statistics import (
     CONFIDENCE_LEVEL,
     ConfidenceInterval,
@@ -31,30 +32,19 @@ from fedsim.analysis.results.paired_statistics import (
     log_rank_p_value,
     rounds_to_target,
 )
-from fedsim.analysis.results.preparation import Preparation, Preparations
 from fedsim.analysis.results.run_set import RunSet
-from fedsim.analysis.results.run_sources import describe_run
-from fedsim.analysis.results.x_axis import TRAFFIC_METRICS, MetricSeries, plot_against_bytes_sent
+from fedsim.analysis.results.run_sources import describe_run, read_scenario_text
+from fedsim.analysis.results.x_axis import MetricSeries
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import GridSearchResults
-from fedsim.analysis.views.budgets import TrainingBudgetCurves
-from fedsim.analysis.views.chart import ForestPlot, MetricSubplot, name_methods
-from fedsim.analysis.views.clients import note_training_examples
-from fedsim.analysis.views.table import (
-    MEAN_HEADING,
-    TextTable,
-    build_final_values_caption,
-    format_difference_with_interval,
-    format_mean_with_interval,
-    format_number,
-    make_html_scrollable,
-)
+from fedsim.analysis.views.budgets import TrainingBudgetCurves, build_budget_curves
+from fedsim.analysis.views.chart import Chart, name_methods
+from fedsim.analysis.views.comparison import build_answer, build_comparison_panels, build_details
 from fedsim.core.config.serialization import serialize_config_value
-from fedsim.metrics.declarations import RANKED_ON_REQUEST, is_shown
+from fedsim.metrics.declarations import is_shown
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, MetricDirection, Reduction
 from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_or_placeholder, higher_is_better
-from fedsim.metrics.validity import NOT_MEASURED
 from fedsim.store.database import RunRow
 from fedsim.system.terminal import escape_control_characters
 from fedsim.system.versions import read_package_versions
@@ -221,7 +211,22 @@ class Comparison:
             for metric, (rounds, values) in (entry.outcome.curves or {}).items():
                 runs.add_curves({(run.row.run, metric): (np.array(rounds, np.int64), np.array(values, np.float64))})
         groups = {label: [run for (own, _), run in by_entry.items() if own == label] for label in self.labels}
-        return Results(runs, groups, self.baseline, self.last)
+        return Results(runs, groups, self.baseline, self.last, described=self._describe_methods())
+
+    def _describe_methods(self) -> dict[str, Method]:
+        names = {label: self.paper_names.get(label, label) for label in self.labels}
+        styles, methods = assign_styles(names.values(), self.styles), {}
+        begun = {entry.label for entry in self.entries if entry.outcome.status != NOT_RUN}
+        for label, name in names.items():
+            preparation = Preparation.of(label, self.strategies[label], self.tuning)
+            known = preparation if label in begun or preparation.trials else None
+            methods[label] = Method(name, styles[name], known, self.difference_notes.get(label, ""))
+        return methods
+
+    def _pair(self, read: Callable[[str], list[float]]) -> Paired:
+        """Pair the values that `read` returns for each label, one per seed."""
+        values = {label: dict(enumerate(read(label))) for label in self.labels}
+        return Paired(values, self.baseline, level=self.difference_level)
 
     def series(self, metric: str, label: str) -> list[tuple[Any, Any]]:
         """Return one strategy's curves of a metric, as a (rounds, values) pair for each seed.
@@ -239,13 +244,9 @@ class Comparison:
 
         The list is empty unless all compared runs simulate time.
         """
-        main = [
-            measure.metric
-            for measure in self.measures
-            if measure.better_direction is not None and not measure.is_mean_over_rounds
-        ][:1]
-        main = main if self.requested_target is None else [self.requested_target.metric]
-        return [curves for metric in main for curves in self._results.build_budget_curves(metric)]
+        scores = (m.metric for m in self.measures if m.better_direction and not m.is_mean_over_rounds)
+        main = next(scores, "") if self.requested_target is None else self.requested_target.metric
+        return build_budget_curves(main, self.labels, self._results.read_budget_curves)
 
     @cached_property
     def runs_missing_from_database(self) -> list[ComparedRun]:
@@ -306,8 +307,7 @@ class Comparison:
         """
         by_measure = {}
         for measure in self.measures:
-            values = {label: dict(enumerate(self.values(measure, label))) for label in self.labels}
-            paired = Paired(values, self.baseline, level=self.difference_level)
+            paired = self._pair(partial(self.values, measure))
             by_measure[measure.name] = {
                 label: StrategyMetricSummary(interval, paired.differences.get(label), paired.p_holm.get(label, nan))
                 for label, interval in paired.intervals.items()
@@ -399,11 +399,11 @@ class Comparison:
             row: dict[str, Any] = {"strategy": label, "seeds": len(self.seeds), "failed": failed}
             for measure in self.measures:
                 summary = self.summaries[measure.name][label]
-                row |= _build_confidence_interval_columns(measure.name, summary.interval) | {
+                row |= _split_interval(measure.name, summary.interval) | {
                     f"{measure.name}_seeds": summary.interval.count
                 }
                 if summary.difference is not None:
-                    row |= _build_confidence_interval_columns(f"{measure.name}_difference", summary.difference)
+                    row |= _split_interval(f"{measure.name}_difference", summary.difference)
                     row[f"{measure.name}_p"] = summary.difference.p_value
                     row[f"{measure.name}_p_holm"] = summary.p_holm
             if self.target is not None:
@@ -412,9 +412,7 @@ class Comparison:
                 row["rounds_to_target_censored"] = median.censored
                 row["reached"] = sum(not run.censored for run in self.rounds_to_target[label])
                 if label != self.baseline:
-                    row |= _build_confidence_interval_columns(
-                        "rounds_to_target_difference", self.compute_extra_rounds_to_target(label)
-                    )
+                    row |= _split_interval("rounds_to_target_difference", self.compute_extra_rounds_to_target(label))
                     row["rounds_to_target_p_logrank"] = self.compute_log_rank_p_value(label)
             rows.append(row)
         frame = pd.DataFrame(rows).set_index("strategy")
@@ -438,55 +436,23 @@ class Comparison:
         return self._results.compute_bands(metric, band, max_points)
 
     @cached_property
-    def panels(self) -> list[MetricSubplot | ForestPlot]:
+    def panels(self) -> list[Chart]:
         """The subplots of the comparison's figure: accuracy, loss, paired differences, variance and client scores."""
-        titles = {
-            m.name: m for m in self.measures if any(self._results.is_measured(m.metric, label) for label in self.labels)
-        }
-        accuracies = [name for name in titles if higher_is_better(name)]
-        if any(name.startswith("personal_") for name in accuracies):  # The per-client plots show the others.
-            accuracies = [name for name in accuracies if name.startswith("test_") or name.endswith("_mean")]
-        first = accuracies or [name for name in titles if name == "distance"]
-        others = [name for name in ("test_loss", "node_loss_mean", "consensus_distance") if name in titles]
-        has_estimate = SAMPLING_VARIANCE in titles and self._results.describe_averaging(SAMPLING_VARIANCE)
-        variances = [SAMPLING_VARIANCE, "objective_tv"] if has_estimate else ["update_variance"]
-        variances = [name for name in (*variances, "probe_variance") if name in titles]
-        shown = [titles[name] for name in (*first, *others, *variances)]
-        band = choose_band(len(self.seeds))
-        panels: list[MetricSubplot | ForestPlot] = [
-            MetricSubplot(
-                ", ".join(filter(None, (m.title, self._results.describe_averaging(m.metric)))),
-                self.curves(m.metric, band=band),
-                m.metric,
-                target=self._get_target_value_of_metric(m),
-            )
-            for m in shown
-        ]
-        for name in (first or others)[:1]:
-            rows = {label: s.difference for label, s in self.summaries[name].items() if s.difference is not None}
-            if any(difference.count for difference in rows.values()):
-                panels.insert(2, ForestPlot(f"{titles[name].title}: paired difference to {self.baseline}", rows))
-            sent = {
-                label: next(filter(None, (self.series(m, label) for m in TRAFFIC_METRICS)), []) for label in self.labels
-            }
-            bytes_panel = plot_against_bytes_sent(panels[0], sent) if isinstance(panels[0], MetricSubplot) else None
-            panels += [] if bytes_panel is None else [bytes_panel]
-        return self._results.add_feature_panels(panels, self.curves_by_time_and_updates, band)
+        return build_comparison_panels(self)
 
     def plot(self) -> Figure:
         """Return a matplotlib figure of each strategy's learning curves and paired differences to the baseline."""
         from fedsim.analysis.notebook import plot
 
-        return plot(self.name, name_methods(self.panels, self.paper_names, self.styles))
+        return plot(self.name, name_methods(self.panels, self._results.methods))
 
     def __repr__(self) -> str:
         return f"Comparison({self.name}: {', '.join(self.labels)}; {len(self.seeds)} seeds; {self.folder})"
 
     def _repr_html_(self) -> str:
-        return render_comparison_html(self)
-
-    def _get_target_value_of_metric(self, measure: ComparisonMetric) -> float | None:
-        return self.target.value if self.target is not None and self.target.metric == measure.metric else None
+        name, folder = (escape(escape_control_characters(str(text))) for text in (self.name, self.folder))
+        tables = "".join(table.as_html() for table in (build_answer(self), *build_details(self)))
+        return f"<p><b>{name}</b>, {len(self.seeds)} seeds, in <code>{folder}</code></p>{tables}"
 
     def as_json(self) -> dict[str, Any]:
         """Return the results of a strategy comparison as a dict for comparison.json.
@@ -551,140 +517,10 @@ class Comparison:
 
 def _describe_compared_run(entry: ComparedRun) -> RunRow:
     outcome = entry.outcome
-    row = describe_run(outcome.folder, {"run": f"{entry.label}, seed {entry.seed}", **outcome.summary})
+    summary = {"run": f"{entry.label}, seed {entry.seed}", **outcome.summary}
+    row = describe_run(outcome.folder, summary, read_scenario_text(outcome.folder))
     return replace(row, seed=entry.seed, status="failed" if outcome.exit_code else "completed")
 
 
-def _build_confidence_interval_columns(name: str, interval: ConfidenceInterval) -> dict[str, float]:
+def _split_interval(name: str, interval: ConfidenceInterval) -> dict[str, float]:
     return {name: interval.mean, f"{name}_low": interval.low, f"{name}_high": interval.high}
-
-
-def build_comparison_tables(comparison: Comparison, *, trials: bool = True) -> list[TextTable]:
-    """Return the text tables of a strategy comparison: a fixed grid's trials, each metric, and rounds to the target."""
-    tuning = comparison.tuning
-    result = [tuning.as_table()] if trials and tuning is not None and tuning.budget is None else []
-    measures = sorted(comparison.measures, key=lambda measure: measure.metric in RANKED_ON_REQUEST)
-    result += [_build_metric_table(comparison, measure) for measure in measures]
-    result += comparison._results.build_feature_tables()
-    result += [] if comparison.target is None else [_build_rounds_to_target_table(comparison)]
-    return result + [table for _, table in list_time_and_update_count_tables(comparison)]
-
-
-def list_time_and_update_count_tables(comparison: Comparison) -> list[tuple[str, TextTable]]:
-    """Return (metric, table) pairs that compare strategies by simulated time and by number of client updates.
-
-    The tables give the metric after equal time or equally many updates, and the time or updates needed for the target.
-    """
-    tables, target = [], comparison.target
-    for curves in comparison.curves_by_time_and_updates:
-        tables.append((curves.metric, curves.tabulate_at_equal_budget(comparison.baseline)))
-        if target is not None and target.metric == curves.metric:
-            tables.append((curves.metric, curves.tabulate_cost_to_target(comparison.baseline, target.value)))
-    return tables
-
-
-def build_failed_or_empty_runs_table(comparison: Comparison) -> TextTable | None:
-    """Return a table of the runs that failed, stopped learning or are missing from the database, or None."""
-    rows = [(e.label, str(e.seed), f"{e.outcome.status}: {e.outcome.error}") for e in comparison.failed]
-    empty = ((e, e.outcome.summary.get("empty") or e.outcome.summary.get("unchanged")) for e in comparison.entries)
-    rows += [(entry.label, str(entry.seed), str(reason)) for entry, reason in empty if reason]
-    missing_note = "missing from the results database, so probes and round 0 are unavailable; rerun it with --overwrite"
-    rows += [(entry.label, str(entry.seed), missing_note) for entry in comparison.runs_missing_from_database]
-    return TextTable("Runs with problems", ("", "seed", ""), tuple(rows)) if rows else None
-
-
-def name_difference(comparison: Comparison) -> str:
-    """Return the heading of a column of paired differences."""
-    return f"difference to {comparison.baseline}" + " (simultaneous)" * comparison.simultaneous
-
-
-def _build_metric_table(comparison: Comparison, measure: ComparisonMetric) -> TextTable:
-    results, metric = comparison._results, measure.metric
-    period = build_final_values_caption(comparison.last, comparison.count_evaluations_in_final_mean(measure))
-    if measure.reduction != "final":
-        period = results.describe_mean(metric) if measure.is_mean_over_rounds else "the whole run"
-    summaries, seeds = comparison.summaries[measure.name], len(comparison.seeds)
-    has_missing_seeds = any(summary.interval.count < seeds for summary in summaries.values())
-    is_tested = results.is_tested(metric, comparison.extra_metrics)
-    rows = []
-    for label in comparison.labels:
-        summary = summaries[label]
-        cells = [comparison.format_strategy_label(label), format_mean_with_interval(summary.interval, metric)]
-        cells += [f"{summary.interval.count}/{seeds}"] if has_missing_seeds else []
-        if is_tested and summary.difference is None:
-            cells += ["baseline", "", ""]
-        elif is_tested and summary.difference is not None:
-            cells += [
-                format_difference_with_interval(summary.difference, metric),
-                _format_p_value(summary.difference),
-                format_number(summary.p_holm, ".2g"),
-            ]
-        rows.append(tuple(cells))
-    header = ["", MEAN_HEADING, *["seeds"] * has_missing_seeds]
-    header += [name_difference(comparison), "p", "p (Holm)"] if is_tested else []
-    note = note_training_examples(metric, (entry.outcome.summary for entry in comparison.entries))
-    direction = f"; {measure.better_direction} is better" if measure.better_direction else ""
-    title = f"{measure.title}{note} ({period}{direction if is_tested else '; not ranked'})"
-    return TextTable(title, tuple(header), tuple(rows), tuple(results.list_notes(metric)))
-
-
-def _build_rounds_to_target_table(comparison: Comparison) -> TextTable:
-    assert comparison.target is not None, "the comparison has no target"
-    target, rows = comparison.target, []
-    sign = "at least" if higher_is_better(target.metric) else "at most"
-    remarks = "; 95 % of the best strategy's improvement" if target.chosen else ""
-    for label in comparison.labels:
-        reached = comparison.rounds_to_target[label]
-        count = sum(not run.censored for run in reached)
-        cells = [
-            comparison.format_strategy_label(label),
-            str(compute_median_rounds_to_target(reached)),
-            f"{count}/{len(reached)}",
-        ]
-        if not comparison._is_target_measured(label):
-            cells[1:] = [NOT_MEASURED, "–"]
-        if label == comparison.baseline:
-            cells += ["baseline", ""]
-        else:
-            cells += [
-                format_difference_with_interval(comparison.compute_extra_rounds_to_target(label)),
-                format_number(comparison.compute_log_rank_p_value(label), ".2g"),
-            ]
-        rows.append(tuple(cells))
-    header = ("", "median", "reached", name_difference(comparison), "p (log-rank)")
-    note = " (>: not reached by this round; –: undefined because a run missed the target)"
-    all_runs = [run for runs in comparison.rounds_to_target.values() for run in runs]
-    censored, resolution = any(run.censored for run in all_runs), max(run.evaluation_interval for run in all_runs)
-    remarks += f"; known to within {resolution} rounds" if resolution > 1 else ""
-    name = get_display_name(target.metric)
-    title = f"rounds until {name} is {sign} {target.value:.10g}{remarks}{note if censored else ''}"
-    return TextTable(title, header, tuple(rows))
-
-
-def _format_p_value(difference: PairedDifference) -> str:
-    return "<1e-16" if difference.p_value < 1e-16 else format_number(difference.p_value, ".2g")
-
-
-def render_comparison_html(comparison: Comparison) -> str:
-    """Return the result tables and the failed runs of a strategy comparison as HTML for a notebook."""
-    body = "".join(table.as_html() for table in build_comparison_tables(comparison))
-    prepared = list_preparations({"": comparison})
-    body += "" if prepared.table is None else prepared.table.as_html()
-    body += "".join(f"<p>{escape(note)}</p>" for note in prepared.notes)
-    failures = [f"{entry.label}, seed {entry.seed}: {entry.outcome.error}" for entry in comparison.failed]
-    name, folder = escape(comparison.name), escape(str(comparison.folder))
-    title = f"<p><b>{name}</b>, {len(comparison.seeds)} seeds, in <code>{folder}</code></p>"
-    return make_html_scrollable(
-        escape_control_characters(title + body + "".join(f"<p>{escape(line)}</p>" for line in failures))
-    )
-
-
-def list_preparations(comparisons: Mapping[str, Comparison]) -> Preparations:
-    """Return how each method was prepared, given the comparisons by setting. Methods that did not run are left out."""
-    methods = {}
-    for setting, comparison in comparisons.items():
-        for label, strategy in comparison.strategies.items():
-            has_run = any(entry.label == label and entry.outcome.status != NOT_RUN for entry in comparison.entries)
-            if has_run or (comparison.tuning is not None and label in comparison.tuning.best_settings_by_method):
-                methods[label, setting] = Preparation.of(label, strategy, comparison.tuning)
-    return Preparations(methods)

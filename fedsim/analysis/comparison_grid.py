@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedsim.analysis.comparison import ComparedRun, Comparison
-from fedsim.analysis.paper_table import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
+from fedsim.analysis.comparison_files import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
+from fedsim.analysis.publish import FORMATS
 from fedsim.analysis.results.main_table import MainTable, TableOptions, build_table
 from fedsim.analysis.results.run_set import RunSet, is_fraction
 from fedsim.analysis.results.run_sources import read_run_folders
 from fedsim.analysis.views.curves import MetricCurvesFigure, write_study_figure
-from fedsim.analysis.views.main_table import FORMATS, format_as_text, to_frame
+from fedsim.analysis.views.main_table import to_frame
 from fedsim.core import ScenarioError
 from fedsim.scenario.figure import Figure
 from fedsim.system.files import atomic_write
@@ -121,6 +122,6 @@ def write_grid_files(grid: ComparisonGrid) -> None:
 def format_grid_as_text(grid: ComparisonGrid) -> str:
     """Return a study's main table for a terminal, or an empty string if no run has a result."""
     try:
-        return format_as_text(grid._main_table)
+        return FORMATS["text"](grid._main_table)
     except ScenarioError:
         return ""

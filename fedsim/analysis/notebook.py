@@ -11,9 +11,10 @@ from matplotlib import rc_context
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
+from fedsim.analysis.render.html import render_html
 from fedsim.analysis.results.confidence_bands import compute_confidence_band
-from fedsim.analysis.views.chart import ForestPlot, MetricSubplot, draw_panel_grid
-from fedsim.analysis.views.table import TextTable, make_html_scrollable
+from fedsim.analysis.views.chart import Chart, MetricSubplot, draw_panel_grid
+from fedsim.analysis.views.table import Table
 from fedsim.metrics.declarations import read_declaration, select_metrics
 from fedsim.metrics.registry import MAIN_METRICS, format_unit, get_display_name, get_metric_bounds
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
@@ -39,7 +40,7 @@ class NotebookFigure(Figure):
         return file.getvalue()
 
 
-def plot(title: str, panels: Sequence[MetricSubplot | ForestPlot]) -> Figure:
+def plot(title: str, panels: Sequence[Chart]) -> Figure:
     """Return a matplotlib figure with the given subplots, for a notebook. It is not registered with pyplot."""
     figure = NotebookFigure()
     FigureCanvasAgg(figure)
@@ -52,7 +53,7 @@ def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
     reported = set(rounds["metric"])
     define = partial(read_declaration, summaries=[summary])
     named = select_metrics(summary.get("final", {}), "table", define)
-    panels: list[MetricSubplot | ForestPlot] = []
+    panels: list[Chart] = []
     for metric in dict.fromkeys([*MAIN_METRICS, *named, "train_loss"]):
         if metric not in reported or not is_measured(metric, summary):
             continue
@@ -75,6 +76,4 @@ def render_run_html(run: str, folder: str, summary: Mapping[str, Any]) -> str:
         if name != "round":
             text = f"{float(value):.5g} {format_unit(name)}".rstrip() if is_measured(name, summary) else NOT_MEASURED
             rows.append((get_display_name(name, read_declaration(name, [summary])), text))
-    return make_html_scrollable(
-        escape_control_characters(TextTable(str(summary.get("name", "")), ("", ""), tuple(rows)).as_html())
-    )
+    return render_html(Table(str(summary.get("name", "")), ("", ""), tuple(rows)))

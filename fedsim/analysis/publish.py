@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.results.main_table import TableOptions, build_table
+from fedsim.analysis.render.latex import render_latex
+from fedsim.analysis.render.markdown import render_markdown
+from fedsim.analysis.render.text import render_csv, render_text
+from fedsim.analysis.results.main_table import MainTable, TableOptions, build_table
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.run_sources import load_scenario_argument, open_runs
 from fedsim.analysis.views.curves import FIGURE_FORMATS, FigureFormat, MetricCurvesFigure
-from fedsim.analysis.views.main_table import FORMATS, choose_format, to_frame
+from fedsim.analysis.views.main_table import tabulate, to_flat_frame, to_frame
 from fedsim.core import ScenarioError
 from fedsim.scenario.figure import BANDS, WIDTHS, Figure
 from fedsim.system.files import atomic_write
@@ -24,6 +27,13 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 Names = str | Sequence[str] | None
+FORMATS: dict[str, Callable[[MainTable], str]] = {
+    "latex": lambda table: render_latex(tabulate(table)),
+    "markdown": lambda table: render_markdown(tabulate(table)),
+    "csv": lambda table: render_csv(to_flat_frame(table)),
+    "text": lambda table: render_text(tabulate(table)) + "\n",
+}
+_SUFFIXES = {"tex": "latex", "md": "markdown", "txt": "text"}
 
 
 def table(
@@ -169,6 +179,16 @@ def figure(
         if curves.excluded_runs_note:
             log.warning("excluded runs: %s", curves.excluded_runs_note)
         return curves.draw()
+
+
+def choose_format(name: str | None, out: Path | None) -> str:
+    """Return the name of the format that was requested, or that the file's extension implies."""
+    given = name or ("text" if out is None else out.suffix.lower().removeprefix("."))
+    if (chosen := _SUFFIXES.get(given, given)) in FORMATS:
+        return chosen
+    if name:
+        raise ScenarioError(f"--format: must be one of {', '.join(FORMATS)}, got {name!r}")
+    raise ScenarioError(f"--out {out}: the file name must end in .tex, .md, .csv or .txt")
 
 
 def choose_figure_format(out: Path) -> FigureFormat:

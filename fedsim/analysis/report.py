@@ -6,11 +6,10 @@ and paired differences, as a figure for a paper.
 
 from __future__ import annotations
 
-import base64
 import io
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from html import escape
 from typing import Any, Literal
@@ -24,22 +23,19 @@ from fedsim.analysis.pictures.heat_maps import draw_participation_heat_maps
 from fedsim.analysis.render import figures
 from fedsim.analysis.render.html import HtmlReportSection, page
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_confidence_band
+from fedsim.analysis.results.digits import choose_digits
+from fedsim.analysis.results.facts import GENERAL, list_caveats
 from fedsim.analysis.results.grouped import Results, reduce_curve
 from fedsim.analysis.results.participation import compute_participation_grid
-from fedsim.analysis.results.preparation import Preparations
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, find_common_scenario_name, flatten_yaml
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.vectors import read_client_graph
-from fedsim.analysis.views.budgets import TrainingBudgetCurves
-from fedsim.analysis.views.chart import ForestPlot, MetricSubplot, name_methods, render_panels_png
-from fedsim.analysis.views.table import (
-    MEAN_HEADING,
-    TextTable,
-    choose_digits,
-    format_difference_with_interval,
-    format_mean_with_interval,
-    format_number,
-)
+from fedsim.analysis.views.budgets import build_budget_curves, list_budget_tables
+from fedsim.analysis.views.chart import Chart, MetricSubplot, name_methods, render_panels_png
+from fedsim.analysis.views.clients import build_client_tables
+from fedsim.analysis.views.comparison import arrange_panels, build_metric_table, plot_metric
+from fedsim.analysis.views.table import Table
+from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import get_display_name
 from fedsim.store.database import RunRow, Store
@@ -71,14 +67,7 @@ class Report:
 
     @cached_property
     def _first_runs(self) -> dict[str, RunRow]:
-        return {label: runs[min(runs)].row for label, runs in self.results.drawn.items()}
-
-    @cached_property
-    def curves_by_time_and_updates(self) -> list[TrainingBudgetCurves]:
-        """The main metric over simulated time and over client updates, if all runs simulate time."""
-        return [
-            curves for metric, _ in self.reported_metrics[:1] for curves in self.results.build_budget_curves(metric)
-        ]
+        return {self.results.titles[label]: runs[min(runs)].row for label, runs in self.results.drawn.items()}
 
     @cached_property
     def reported_metrics(self) -> list[tuple[str, str]]:
@@ -90,26 +79,21 @@ class Report:
         return [(metric, self.results.get_title(metric)) for metric in metrics]
 
     @cached_property
-    def panels(self) -> list[MetricSubplot | ForestPlot]:
+    def panels(self) -> list[Chart]:
         """The report's subplots: the curves of every metric, and the differences to the baseline in the main metric."""
-        subplots: list[MetricSubplot | ForestPlot] = [
-            MetricSubplot(self.results.get_curve_title(metric), curves, metric)
-            for metric, _ in self.reported_metrics
-            if (curves := self.results.compute_bands(metric, "ci", 400))
-        ]
-        for metric, title in self.reported_metrics[:1]:
-            paired = self.results.compare(metric)
-            if rows := {label: difference for label, difference in paired.differences.items() if difference.count}:
-                subplots.insert(2, ForestPlot(f"{title}: paired difference to {paired.baseline}", rows))
+        results = self.results
+        bands = {metric: results.compute_bands(metric, "ci", 400) for metric, _ in self.reported_metrics}
+        plots = [plot_metric(results, metric, curves) for metric, curves in bands.items() if curves]
+        main = plots[0].metric if plots else ""
+        budgets = build_budget_curves(main, [*results.groups], results.read_budget_curves)
         return [
-            *self.results.add_feature_panels(subplots, self.curves_by_time_and_updates),
+            *arrange_panels(results, plots, results.compare(main), budgets, "ci"),
             *self._build_client_cluster_plots(),
         ]
 
     @cached_property
-    def _named_panels(self) -> list[MetricSubplot | ForestPlot]:
-        names = self.results.paper_names
-        return name_methods(self.panels, names, self.results.runs.choose_styles(names.values()))
+    def _named_panels(self) -> list[Chart]:
+        return name_methods(self.panels, self.results.methods)
 
     def _build_client_cluster_plots(self) -> list[MetricSubplot]:
         """Return plots of each client cluster's metrics in clustered federated learning.
@@ -127,7 +111,7 @@ class Report:
         return [MetricSubplot(get_display_name(base), series, f"{base}.0") for base, series in sorted(curves.items())]
 
     @cached_property
-    def settings_table(self) -> TextTable:
+    def settings_table(self) -> Table:
         """A table of the settings of each scenario in the report. Settings that differ between them come first."""
         groups = self.results.groups
         settings = [flatten_yaml(runs[0].row.scenario) for runs in groups.values()]
@@ -138,7 +122,7 @@ class Report:
         seeds = ("seeds", *(", ".join(map(str, runs)) for runs in self.results.drawn.values()))
         excluded = [("not counted", *map(self.results.describe_excluded, groups))] if self.excluded_runs_note else []
         rows = [(key, *(_truncate_text(values.get(key, "")) for values in settings)) for key in with_values[:60]]
-        return TextTable("Settings", ("", *groups), (seeds, *excluded, *rows))
+        return Table("Settings", ("", *self.results.titles.values()), (seeds, *excluded, *rows))
 
     @property
     def excluded_runs_note(self) -> str:
@@ -150,7 +134,7 @@ class Report:
         return "; ".join(notes) if len(self.rows) > 1 else ""
 
     @cached_property
-    def tables(self) -> list[TextTable]:
+    def tables(self) -> list[Table]:
         """The result tables of a report on stored runs, one per metric.
 
         Each table gives the mean over seeds with its confidence interval, the paired difference to the baseline, and
@@ -164,50 +148,18 @@ class Report:
                 if (curve := results.read_curve(results.runs.runs[0], metric))
                 for value in [reduce_curve(curve, results.runs.define(metric).over_rounds)]
             ]
-            return [TextTable("Results", ("", "last or mean value"), tuple(only)), *results.build_feature_tables()]
-        return [
-            *(self._build_metric_table(metric, title) for metric, title in self.reported_metrics),
-            *results.build_feature_tables(),
-            *(
-                curves.tabulate_at_equal_budget(next(iter(results.groups)))
-                for curves in self.curves_by_time_and_updates
-            ),
-            *self._build_tuning_tables(),
+            return [Table("Results", ("", "last or mean value"), tuple(only)), *build_client_tables(results)]
+        metrics, shown = [*dict(self.reported_metrics)], ("seeds", "difference", "pairs", "p", "p (Holm)")
+        tables = [
+            build_metric_table(results, name, results.compare(name), "last evaluation", shown) for name in metrics
         ]
-
-    def _build_tuning_tables(self) -> list[TextTable]:
-        """Say how the methods were tuned, if a comparison planned their runs."""
-        methods = {}
-        for label, runs in self.results.groups.items():
-            for run in sorted(runs, key=lambda run: run.row.started):
-                if run.entry and run.entry.preparation:
-                    methods[label, ""] = run.entry.preparation
-        prepared = Preparations(methods)
-        if prepared.table is not None:
-            return [replace(prepared.table, notes=tuple(prepared.notes))]
-        return [TextTable("Tuning", ("",), tuple((note,) for note in prepared.notes))] if prepared.notes else []
-
-    def _build_metric_table(self, metric: str, title: str) -> TextTable:
-        results, rows = self.results, []
-        paired, declaration = results.compare(metric), results.define(metric)
-        for label, interval in paired.intervals.items():
-            cells = ("baseline", "", "", "")
-            if difference := paired.differences.get(label):
-                test = format_number(difference.p_value, ".2g"), format_number(paired.p_holm[label], ".2g")
-                cells = (format_difference_with_interval(difference, metric), str(difference.count), *test)
-            rows.append((label, format_mean_with_interval(interval, metric), str(len(paired.values[label])), *cells))
-        period = results.describe_mean(metric) if declaration.over_rounds == "mean" else "last evaluation"
-        direction = f"; {declaration.better} is better" if declaration.better else ""
-        header: tuple[str, ...] = ("", MEAN_HEADING, "seeds")
-        if results.is_tested(metric):
-            header += (f"difference to {paired.baseline}", "pairs", "p", "p (Holm)")
-        else:
-            direction = "; not ranked"
-        shown = tuple(row[: len(header)] for row in rows)
-        return TextTable(f"{title} ({period}{direction})", header, shown, tuple(results.list_notes(metric)))
+        tables += [*build_client_tables(results), *list_budget_tables(results, next(iter(metrics), ""))]
+        if notes := list_caveats({"": results}, GENERAL):
+            tables.append(Table.from_columns("Caveats", {"": notes}))
+        return [*tables, *filter(None, [build_choices_table({"": results})])]
 
     @cached_property
-    def provenance_table(self) -> TextTable:
+    def provenance_table(self) -> Table:
         """A table of all runs, with hashes of each run's scenario, selected clients and final model parameters."""
         rows = []
         for row in sorted(self.rows, key=lambda row: row.started):
@@ -215,13 +167,13 @@ class Report:
             cells = (row.name[:60], str(row.seed), f"{row.status}, {row.round}/{row.rounds}", row.scenario_hash[:16])
             rows.append((row.run, *cells, *hashes))
         header = ("run", "name", "seed", "state", "scenario hash", "schedule hash", "parameters (sha256)")
-        return TextTable("Runs", header, tuple(rows))
+        return Table("Runs", header, tuple(rows))
 
     @cached_property
-    def software_versions_table(self) -> TextTable:
+    def software_versions_table(self) -> Table:
         """A table of the software versions, with the number of runs that used each version."""
         counts = Counter(item for row in self.rows for item in row.versions.items())
-        return TextTable("Versions", ("", "version", "runs"), tuple((*item, str(n)) for item, n in counts.items()))
+        return Table("Versions", ("", "version", "runs"), tuple((*item, str(n)) for item, n in counts.items()))
 
     def draw_participation(self, width: float = TWO_PANEL_WIDTH) -> bytes | None:
         """Return a PNG heat map of which clients took part in which rounds, or None if that was not recorded.
@@ -270,12 +222,7 @@ class Report:
             ("Cluster membership", "Clients by rounds, colored by cluster", self.draw_client_clusters()),
             ("Communication graph", "Clients and their links, colored by test score", self.draw_client_graphs()),
         )
-        for title, description, picture in pictures:
-            if picture is not None:
-                source = base64.b64encode(picture).decode("ascii")
-                image = f'<img alt="{description}" src="data:image/png;base64,{source}">'
-                attributes = f'class="wide" tabindex="0" role="region" aria-label="{title}"'
-                sections.append(HtmlReportSection(title, f"<div {attributes}>{image}</div>"))
+        sections += [HtmlReportSection.from_picture(title, text, png) for title, text, png in pictures if png]
         text = f"<pre>{escape(first.row.scenario)}</pre>"
         sections += [
             HtmlReportSection.from_table(table, folded=True)
@@ -321,7 +268,7 @@ def _truncate_text(text: str, max_length: int = 48) -> str:
     return text if len(text) <= max_length else text[: max_length - 1] + "…"
 
 
-def _draw_tables(left: Sequence[TextTable], right: Sequence[TextTable], width: float) -> bytes:
+def _draw_tables(left: Sequence[Table], right: Sequence[Table], width: float) -> bytes:
     """Draw a report's result tables as text in a PNG image, in two columns if they fit."""
     longest = max((len(line) for line, title in _list_table_lines(left) if not title), default=0)
     beside = width > TWO_PANEL_WIDTH and 0.2 + CHARACTER_WIDTH * longest < SECOND_COLUMN_START * width
@@ -350,7 +297,7 @@ SECOND_COLUMN_START = 0.44
 """Where the second column of tables starts in a PNG report, as a fraction of its width."""
 
 
-def _list_table_lines(tables: Sequence[TextTable]) -> list[tuple[str, bool]]:
+def _list_table_lines(tables: Sequence[Table]) -> list[tuple[str, bool]]:
     """Return the text lines of several tables as (line, whether the line is a table's title) pairs."""
     lines: list[tuple[str, bool]] = []
     for table in tables:

@@ -9,8 +9,9 @@ A run records the result in its summary, so that tables need not import plugins.
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import MISSING, fields, is_dataclass
+from dataclasses import MISSING, Field, fields, is_dataclass
 from typing import Any, TypedDict
 
 from fedsim import strategies
@@ -67,7 +68,7 @@ def find_method_parts(scenario: Scenario) -> dict[str, MethodPart]:
             owner = owner if hasattr(owner, "__name__") else type(owner)
             if key in _ALWAYS_NAMED or _get_declared_name(owner):
                 settings = flatten_settings(serialize_config_value(config, preset=False), key)
-                parts[key] = _describe_part(owner, type(config), key, settings)
+                parts[key] = _describe_part(owner, config, key, settings)
     return parts | ({"pooled": MethodPart(name="Centralized", options={})} if scenario.pooled else {})
 
 
@@ -114,20 +115,31 @@ def _get_declared_name(owner: Any) -> str | None:
     return name if isinstance(name, str) else None
 
 
-def _describe_part(owner: Any, config_class: type[Any], key: str, settings: Mapping[str, str]) -> MethodPart:
+def _flatten_default(field: Field[Any], key: str) -> dict[str, str]:
+    default = field.default if field.default_factory is MISSING else field.default_factory()
+    return {key: "null"} if default is MISSING else flatten_settings(serialize_config_value(default), key)
+
+
+def _describe_part(owner: Any, config: Any, key: str, settings: Mapping[str, str]) -> MethodPart:
     symbols = getattr(owner, "paper_symbols", {})
     options = {}
-    for field in fields(config_class):
+    for field in fields(config):
         path = f"{key}.{field.name}"
         if field.name in TAG_KEYS or path in _ALWAYS_NAMED:
             continue
-        default = field.default if field.default_factory is MISSING else field.default_factory()
-        defaults = {} if default is MISSING else flatten_settings(serialize_config_value(default), path)
+        defaults = _flatten_default(field, path)
+        section = getattr(config, field.name, None)
+        if is_dataclass(section) and not _get_declared_name(type(section)):
+            is_default_kind = all(settings.get(f"{path}.{tag}") == defaults.get(f"{path}.{tag}") for tag in TAG_KEYS)
+            for option in () if is_default_kind else fields(section):
+                if option.name not in TAG_KEYS:
+                    defaults |= _flatten_default(option, f"{path}.{option.name}")
         # An option that is a section of its own is represented by its kind, and by what differs from its default.
         for inner in dict.fromkeys([path, *(f"{path}.{tag}" for tag in TAG_KEYS), *defaults]):
             value = settings.get(inner)
             if value is not None and (field.name in symbols or value != defaults.get(inner)):
                 name = inner.rpartition(".")[2]
                 symbol = symbols.get(name, field.name if name in TAG_KEYS else name)
+                value = os.path.basename(value) if os.path.isabs(value) else value
                 options[inner] = f"{symbol} = {value}" if symbol else value
     return MethodPart(name=_get_declared_name(owner) or owner.__name__, options=options)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
 from hashlib import sha256
@@ -12,6 +13,7 @@ from importlib.resources import files
 from starlette.requests import Request
 from starlette.responses import Response
 
+from fedsim.analysis.render.palette import build_style_sheet
 from fedsim.metrics import METRICS
 
 MEDIA_TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
@@ -25,13 +27,13 @@ DASHBOARD_FILES = (
 class DashboardStaticFile:
     """One static file of the dashboard."""
 
-    package: str
     path: str
+    read: Callable[[], bytes]
 
     @cached_property
     def content(self) -> bytes:
         """The bytes of the static file, read on first use."""
-        return files(self.package).joinpath(self.path).read_bytes()
+        return self.read()
 
     @cached_property
     def gzipped(self) -> bytes:
@@ -58,20 +60,16 @@ class DashboardStaticFile:
         return Response(self.content, media_type=kind, headers=headers)
 
 
-@dataclass(frozen=True)
-class MetricNamesJavaScriptFile(DashboardStaticFile):
-    """A generated JavaScript module with the display names of the registered metrics."""
-
-    @cached_property
-    def content(self) -> bytes:
-        """The JavaScript source, which exports the metrics' display names as `TITLES`."""
-        titles = {name: metric.display_name for name, metric in METRICS.items()}
-        return f"export const TITLES = {json.dumps(titles)};\n".encode()
+def _export_metric_titles() -> bytes:
+    titles = {name: metric.display_name for name, metric in METRICS.items()}
+    return f"export const TITLES = {json.dumps(titles)};\n".encode()
 
 
-ASSETS = {name: DashboardStaticFile("fedsim.service", f"static/{name}") for name in DASHBOARD_FILES} | {
-    "words.js": MetricNamesJavaScriptFile("fedsim.metrics", "words.js"),
-    "look.css": DashboardStaticFile("fedsim.analysis", "render/look.css"),
-    "plotly.min.js": DashboardStaticFile("plotly", "package_data/plotly.min.js"),
+_READERS: dict[str, Callable[[], bytes]] = {
+    **{name: (files("fedsim.service") / "static" / name).read_bytes for name in DASHBOARD_FILES},
+    "words.js": _export_metric_titles,
+    "look.css": lambda: build_style_sheet().encode(),
+    "plotly.min.js": lambda: (files("plotly") / "package_data" / "plotly.min.js").read_bytes(),
 }
+ASSETS = {name: DashboardStaticFile(name, read) for name, read in _READERS.items()}
 """All files that are served, by their name under /static/."""

@@ -10,14 +10,16 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.analysis.publish import FORMATS
+from fedsim.analysis.render.dashboard import render_json
 from fedsim.analysis.results.confidence_bands import align_curves_by_round, choose_band
-from fedsim.analysis.results.digits import Digits
+from fedsim.analysis.results.digits import Digits, choose_digits
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.main_table import TableOptions, build_table
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval, Paired
 from fedsim.analysis.results.run_set import METHOD, RunSet, is_fraction, list_axes, shorten_key
-from fedsim.analysis.views.main_table import to_json
-from fedsim.analysis.views.table import choose_digits
+from fedsim.analysis.views.main_table import tabulate
+from fedsim.analysis.views.tuning import list_preparations
 from fedsim.service.curve_downsampling import select_downsampled_indices
 from fedsim.service.run_index import IDS_PER_QUERY
 from fedsim.store.database import Store
@@ -66,10 +68,9 @@ def build_comparison_data(
     ]
     if band == "auto":
         band = choose_band(min((len(runs) for runs in results.drawn.values() if len(runs) > 1), default=1))
-    styles = choose_group_styles(results)
     bands = [
-        build_band(results, label, metric, axis, points, band) | {"title": title, "style": styles[label]}
-        for label, title in results.paper_names.items()
+        build_band(results, label, metric, axis, points, band) | {"title": method.name, "style": method.style}
+        for label, method in results.methods.items()
     ]
     averaged, percent = results.describe_averaging(metric), _is_shown_in_percent(run_set, metric)
     table = _build_comparison_table(results.compare(metric, "mean" if averaged else "final")) if rows else []
@@ -88,12 +89,6 @@ def build_comparison_data(
         "text": [_format_row(row, metric, percent) for row in table],
         **({"averaged": estimate} if averaged else {}),
     }
-
-
-def choose_group_styles(results: Results) -> dict[str, int]:
-    """Return each group's curve style. Every page uses this, so that a method keeps its color."""
-    styles = results.runs.choose_styles(results.paper_names.values())
-    return {label: styles[title] for label, title in results.paper_names.items()}
 
 
 def _format_row(row: Mapping[str, Any], metric: str, percent: bool) -> dict[str, str]:
@@ -131,8 +126,15 @@ def build_main_table(store: Store, ids: Sequence[str], metric: str, spread: str,
     first = next(run for run in runs.runs if run.row.run == ids[0])
     percent = _is_shown_in_percent(runs, metric)
     options = TableOptions(metrics=[metric], spread=spread, percent=percent, rank=rank, baseline=first.name_method())
-    table = to_json(build_table(runs, options))
-    if (tuning := table["tuning"]) is not None:
+    main = build_table(runs, options)
+    view = tabulate(main)
+    table = render_json(view) | {name: FORMATS[name](main) for name in ("latex", "markdown", "csv")}
+    table |= {"column_keys": main.column_keys, "tuning": None}
+    if (choices := view.appendix) is not None:
+        rows = zip(choices.rows, list_preparations(main.settings).values(), strict=True)
+        tuning: dict[str, Any] = {"title": choices.title, "header": choices.header}
+        tuning["methods"] = [{"cells": cells, "trials": one.trials} for cells, one in rows]
+        table["tuning"] = tuning
         # Trials have a database of their own, unless the scenario names one for all runs.
         trials = [run for method in tuning["methods"] for trial in method["trials"] for run in trial["runs"]]
         tuning["stored"] = [row.run for row in store.runs(trials[:IDS_PER_QUERY])]

@@ -35,7 +35,7 @@ from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import get_display_name, get_metric_bounds
 from fedsim.scenario.paper_names import format_setting
 from fedsim.service.curve_downsampling import select_downsampled_indices
-from fedsim.service.run_comparison import MAX_SETTING_COLUMNS, choose_group_styles, to_json_list
+from fedsim.service.run_comparison import MAX_SETTING_COLUMNS, to_json_list
 from fedsim.service.run_index import RunIndex
 from fedsim.store import queries
 from fedsim.store.search import RunFilter, find_runs
@@ -302,5 +302,4 @@ def build_row_curves(runs: RunSet, metrics: Sequence[str], points: int) -> dict[
 def choose_run_styles(runs: RunSet) -> dict[str, int]:
     """Return the curve style of each run, as the page that compares these runs has it."""
     results = Results.from_repeats(runs)
-    styles = choose_group_styles(results)
-    return {run.row.run: styles[label] for label, members in results.groups.items() for run in members}
+    return {run.row.run: results.methods[label].style for label, members in results.groups.items() for run in members}

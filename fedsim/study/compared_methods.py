@@ -34,7 +34,7 @@ def name_entries(
         for position, (label, entry) in enumerate(entries.items())
     }
     counts = Counter(names.values())
-    # Entries that differ in a list or in a nested option would get the same name.
+    # Entries that differ in a list would get the same name.
     names |= {label: label for k, label in enumerate(entries) if counts[names[label]] > 1 and k not in given}
     if repeated := [name for name, count in Counter(names.values()).items() if count > 1]:
         raise ScenarioError(f"compare: two entries have the label {repeated[0]!r}; change one")

@@ -12,6 +12,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.analysis.results.methods import name_run_folder
 from fedsim.analysis.results.study_plan import PLAN_FILE
 from fedsim.analysis.run_result import SUCCESS_STATUSES, RunResult
 from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFiniteError, ScenarioError
@@ -237,7 +238,11 @@ def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
     """
     folders: list[Path] = []
     for run in plan:
-        name = f"{slugify(run.label)}-{compute_run_hash(run.scenario, run.inputs)}"
+        digest = compute_run_hash(run.scenario, run.inputs)
+        name = f"{slugify(run.label)}-{digest}"
+        # Until release 0.6, a long label lost its seed.
+        if not (parent / name).exists():
+            name = f"{name_run_folder(run.label)}-{digest}"
         number = 2
         path = parent / name
         while path in folders:

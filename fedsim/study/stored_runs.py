@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
+from fedsim.analysis.results.methods import name_run_folder
 from fedsim.core.config.input_files import DOWNLOAD_PREFIX, HashedInputFile, describe_input_changes
 from fedsim.core.config.serialization import matches_stored_config
 from fedsim.engine.run.folder import METADATA_ERRORS, METADATA_FILE, RUN_FORMAT, RunMetadata
@@ -51,7 +52,7 @@ class StoredRun:
 
     def folder_name_starts_with_label(self, planned: PlannedRunProtocol) -> bool:
         """Return whether the name of this run's folder starts with the label of a planned run."""
-        return self.folder.name.startswith(f"{slugify(planned.label)}-")
+        return self.folder.name.startswith((f"{slugify(planned.label)}-", f"{name_run_folder(planned.label)}-"))
 
     def has_same_settings_as(self, planned: PlannedRunProtocol) -> bool:
         """Return whether the stored run has the same settings as a planned run, ignoring the input files."""

@@ -11,9 +11,10 @@ import pandas as pd
 import pytest
 
 import fedsim
-from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue, build_comparison_tables
+from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue
 from fedsim.analysis.results.paired_statistics import RoundsToTarget
 from fedsim.analysis.run_result import RunResult
+from fedsim.analysis.views.comparison import build_comparison_tables
 from fedsim.backends.ray import session as ray_session
 from fedsim.core import ScenarioError
 from fedsim.data.quadratic import Quadratic

@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.analysis.comparison import build_comparison_tables
 from fedsim.analysis.frames import open_database_for_reading
 from fedsim.analysis.report import build_report
-from fedsim.analysis.staleness import build_staleness_panels
 from fedsim.analysis.views.budgets import add_time_and_update_count_plots, build_budget_curves
 from fedsim.analysis.views.chart import MetricSubplot
+from fedsim.analysis.views.clients import build_staleness_panels
+from fedsim.analysis.views.comparison import build_comparison_tables
 from fedsim.analysis.views.curves import MetricCurvesFigure
 from fedsim.scenario.figure import Figure
 

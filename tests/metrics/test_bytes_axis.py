@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 import fedsim
 from fedsim.analysis.render.html import page
 from fedsim.analysis.results.confidence_bands import compute_confidence_band
-from fedsim.analysis.results.x_axis import plot_against_bytes_sent
+from fedsim.analysis.views.budgets import plot_against_bytes_sent
 from fedsim.analysis.views.chart import MetricSubplot, draw_panel_grid, render_panels_png
 
 ROUNDS = np.array([1, 2, 3, 4])

@@ -13,18 +13,21 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedsim.analysis.comparison import ComparedRun, Comparison, build_comparison_tables
-from fedsim.analysis.paper_table import (
-    find_significantly_best_strategy,
-    format_comparison_as_csv,
-    format_comparison_as_latex,
-    format_comparison_as_markdown,
-)
+from fedsim.analysis.comparison import ComparedRun, Comparison
 from fedsim.analysis.render.figures import COLUMN_WIDTH, TEXT_WIDTH, render_vector_figure
+from fedsim.analysis.render.latex import render_latex
+from fedsim.analysis.render.markdown import render_markdown
+from fedsim.analysis.render.text import render_csv
 from fedsim.analysis.results.confidence_bands import compute_confidence_band
 from fedsim.analysis.results.paired_statistics import paired_difference
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.chart import ForestPlot, MetricSubplot
+from fedsim.analysis.views.comparison import (
+    build_comparison_tables,
+    build_paper_frame,
+    build_paper_table,
+    find_significantly_best_strategy,
+)
 from fedsim.metrics import Evaluated, RunEnded
 from fedsim.store.database import Store
 from tests.metrics.conftest import started
@@ -51,6 +54,18 @@ def compared(folder: Path, levels: Levels, metric: str = "test_accuracy", failed
     return Comparison("to_y", folder, dict.fromkeys(levels), next(iter(levels)), seeds, tuple(entries))
 
 
+def as_latex(comparison):
+    return render_latex(build_paper_table(comparison))
+
+
+def as_markdown(comparison):
+    return render_markdown(build_paper_table(comparison))
+
+
+def as_csv(comparison):
+    return render_csv(build_paper_frame(comparison))
+
+
 CLEAR = {"fed_avg": [0.60, 0.62, 0.64], "b&c": [0.70, 0.725, 0.74], "mifa": [0.65, 0.66, 0.70]}
 CLOSE = {**CLEAR, "mifa": [0.60, 0.75, 0.80]}
 
@@ -58,9 +73,9 @@ CLOSE = {**CLEAR, "mifa": [0.60, 0.75, 0.80]}
 def test_winner_is_bold_if_it_beats_all_others_significantly(tmp_path: Path) -> None:
     found = compared(tmp_path, CLEAR)
     assert find_significantly_best_strategy(found, found.measures[0]) == "b&c"
-    assert format_comparison_as_latex(found).count(r"\mathbf{") == 1
-    assert r"b\&c & $\mathbf{0.722} \pm 0.050$" in format_comparison_as_latex(found)
-    assert "| b&c | **0.722** ± 0.050 |" in format_comparison_as_markdown(found)
+    assert as_latex(found).count(r"\mathbf{") == 1
+    assert r"b\&c & $\mathbf{0.722}{\scriptstyle\,\pm\,0.050}$" in as_latex(found)
+    assert "| b&c | **0.722** ± 0.050 |" in as_markdown(found)
 
 
 def test_insignificant_winner_is_not_bold(tmp_path: Path) -> None:
@@ -68,26 +83,26 @@ def test_insignificant_winner_is_not_bold(tmp_path: Path) -> None:
     assert paired_difference(CLOSE["b&c"], CLOSE["fed_avg"]).p_value < 0.05  # the baseline alone is beaten
     assert paired_difference(CLOSE["b&c"], CLOSE["mifa"]).p_value > 0.05
     assert find_significantly_best_strategy(found, found.measures[0]) is None
-    assert "mathbf" not in format_comparison_as_latex(found)
-    assert "**" not in format_comparison_as_markdown(found)
+    assert "mathbf" not in as_latex(found)
+    assert "**" not in as_markdown(found)
 
 
 def test_the_lowest_loss_is_the_best(tmp_path: Path) -> None:
     found = compared(tmp_path, CLEAR, metric="test_loss")
     assert find_significantly_best_strategy(found, found.measures[0]) == "fed_avg"
-    assert r"test loss $\downarrow$" in format_comparison_as_latex(found)
+    assert r"test loss $\downarrow$" in as_latex(found)
 
 
 def test_rounding_error_gives_no_interval(tmp_path: Path) -> None:
     found = compared(tmp_path, {"a": [4 / 3, 4 / 3, 4 / 3 + 4e-16]}, metric="test_loss")
-    assert "| a | 1.33 ± 0.00 |" in format_comparison_as_markdown(found)
+    assert "| a | 1.33 ± 0.00 |" in as_markdown(found)
 
 
 def test_table_shows_seed_counts_if_values_are_missing(tmp_path: Path) -> None:
     found = compared(tmp_path, {"a": [0.5, 0.6, np.nan], "b": [0.5, 0.6, 0.7]})
     table = build_comparison_tables(found)[0]
     assert (table.header[2], [row[2] for row in table.rows]) == ("seeds", ["2/3", "3/3"])
-    assert pd.read_csv(io.StringIO(format_comparison_as_csv(found)))["test_accuracy_seeds"].tolist() == [2, 3]
+    assert pd.read_csv(io.StringIO(as_csv(found)))["test_accuracy_seeds"].tolist() == [2, 3]
     assert found.table["test_accuracy_seeds"].tolist() == [2, 3]
     assert "seeds" not in build_comparison_tables(compared(tmp_path / "all", CLEAR))[0].header
 
@@ -109,21 +124,19 @@ def test_variances_and_biases_are_means_over_rounds_whatever_their_tag(metric: s
 def test_one_seed_makes_nothing_bold(tmp_path: Path) -> None:
     found = compared(tmp_path, {label: values[:1] for label, values in CLEAR.items()})
     assert find_significantly_best_strategy(found, found.measures[0]) is None
-    assert "$0.700$" in format_comparison_as_latex(found)
+    assert "$0.700$" in as_latex(found)
 
 
 def test_failed_strategy_gets_a_dash_and_is_not_compared(tmp_path: Path) -> None:
     found = compared(tmp_path, CLOSE, failed=["mifa"])
     assert find_significantly_best_strategy(found, found.measures[0]) == "b&c"
-    assert re.search(r"^mifa & -- &", format_comparison_as_latex(found), re.MULTILINE)
-    assert "3 failed runs" in format_comparison_as_markdown(found)
+    assert re.search(r"^mifa & -- &", as_latex(found), re.MULTILINE)
+    assert "3 failed runs" in as_markdown(found)
 
 
 def test_latex_table_uses_booktabs_with_complete_rows(tmp_path: Path) -> None:
-    lines = [
-        line for line in format_comparison_as_latex(compared(tmp_path, CLEAR)).splitlines() if not line.startswith("%")
-    ]
-    assert lines[0] == r"\begin{tabular}{lrr}"
+    lines = re.search(r"\\begin{tabular}.*\\end{tabular}", as_latex(compared(tmp_path, CLEAR)), re.S)[0].splitlines()
+    assert lines[0] == r"\begin{tabular}{@{}lcc}"
     assert [lines[k] for k in (1, 3, -2, -1)] == [r"\toprule", r"\midrule", r"\bottomrule", r"\end{tabular}"]
     rows = [lines[2], *lines[4:-2]]
     assert len(rows) == 4
@@ -132,20 +145,20 @@ def test_latex_table_uses_booktabs_with_complete_rows(tmp_path: Path) -> None:
 
 
 def test_the_csv_has_the_numbers_unrounded(tmp_path: Path) -> None:
-    table = pd.read_csv(io.StringIO(format_comparison_as_csv(compared(tmp_path, CLEAR))), index_col="strategy")
+    table = pd.read_csv(io.StringIO(as_csv(compared(tmp_path, CLEAR))), index_col="strategy")
     assert table.loc["fed_avg", "test_accuracy"] == pytest.approx(0.62)
     assert table.loc["fed_avg", "test_accuracy_high"] == pytest.approx(0.62 + 4.302653 * 0.02 / 3**0.5)
     assert table["test_accuracy_best"].tolist() == [False, True, False]
 
 
-@pytest.mark.slow  # and only where pdflatex is: ./check leaves it out elsewhere, and says so
+@pytest.mark.needs("pdflatex")
 def test_the_latex_table_compiles_with_pdflatex(tmp_path: Path) -> None:
     found = compared(
         tmp_path, {**CLEAR, r"a\b^~<%>#{}$|": [1e-7, 2e-7, 3e-7], "[12] tuned": [0.1] * 3, "*tuned": [0.2] * 3}
     )
-    assert not re.search(r"\\\\\s*[\[*]", format_comparison_as_latex(found))  # LaTeX would swallow a * without an error
+    assert not re.search(r"\\\\\s*[\[*]", as_latex(found))  # LaTeX would swallow a * without an error
     preamble, end = r"\documentclass{article}\usepackage{booktabs}\begin{document}", r"\end{document}"
-    text = f"{preamble}\n{format_comparison_as_latex(found)}{end}\n"
+    text = f"{preamble}\n{as_latex(found)}{end}\n"
     (tmp_path / "paper.tex").write_text(text)
     command = ["pdflatex", "-interaction=nonstopmode", "-halt-on-error", "paper.tex"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
@@ -212,5 +225,5 @@ def test_axes_show_whole_rounds_and_units() -> None:
 
 
 def test_a_long_title_has_several_lines_in_latex(tmp_path: Path) -> None:
-    made = format_comparison_as_latex(compared(tmp_path, CLEAR, metric="consensus_distance"))
-    assert r" & \shortstack[r]{consensus distance\\(norm\textsuperscript{2}) $\downarrow$} " in made
+    made = as_latex(compared(tmp_path, CLEAR, metric="consensus_distance"))
+    assert r" & \shortstack{consensus distance\\(norm\textsuperscript{2}) $\downarrow$} " in made

@@ -65,8 +65,8 @@ def test_the_final_table_is_the_paired_test(report: Report) -> None:
     assert (found.mean, found.low, found.p_value) == pytest.approx((expected.mean, expected.low, expected.p_value))
     table = report.tables[0]
     assert table.title == "test accuracy (last evaluation; higher is better)"
-    assert table.rows[0][:4] == ("fedavg", "0.620 ± 0.025", "3", "baseline")
-    assert table.rows[1][:5] == ("fedstale", "0.740 ± 0.050", "3", "+0.120 [+0.095, +0.145]", "3")
+    assert table.rows[0][:4] == ("FedAvg", "0.620 ± 0.025", "3", "baseline")
+    assert table.rows[1][:5] == ("FedStale (β = 0.5)", "0.740 ± 0.050", "3", "+0.120 [+0.095, +0.145]", "3")
 
 
 def test_unknown_metric_is_shown_without_a_direction(report: Report) -> None:

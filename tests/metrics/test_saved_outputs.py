@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 import fedsim
-from fedsim.analysis.comparison import ComparedRun, Comparison, build_comparison_tables
-from fedsim.analysis.paper_table import format_comparison_as_latex
+from fedsim.analysis.comparison import ComparedRun, Comparison
+from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.report import build_report
 from fedsim.analysis.run_result import RunResult
+from fedsim.analysis.views.comparison import build_comparison_tables, build_paper_table
 from fedsim.metrics import Evaluated, RunEnded
 from fedsim.service.app import create_app
 from fedsim.store.database import Store
@@ -50,7 +51,7 @@ def write_outputs(folder, kind):
             *(table.as_text() for table in (*build_comparison_tables(comparison), *report.tables)),
             *(panel.title for panel in (*comparison.panels, *report.panels)),
             comparison.table.to_csv(),
-            format_comparison_as_latex(comparison),
+            render_latex(build_paper_table(comparison)),
             *map(json.dumps, comparison.as_json()["strategies"]),
             fedsim.table(folder / "fedsim.db", last=2, format="csv"),
             Client(create_app(store), "localhost").get("/api/compare", params=query).text,

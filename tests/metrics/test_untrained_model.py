@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 
 import fedsim
-from fedsim.analysis.comparison import build_comparison_tables
+from fedsim.analysis.views.comparison import build_comparison_tables
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 

@@ -11,8 +11,9 @@ import numpy as np
 import pytest
 from scipy.stats import ttest_rel
 
-from fedsim.analysis.views.card import format_as_latex, read_values
-from fedsim.analysis.views.table import TextTable
+from fedsim.analysis.render.latex import render_latex
+from fedsim.analysis.views.card import read_values, stack_for_paper
+from fedsim.analysis.views.table import Table
 from fedsim.cli import main
 from fedsim.study.cards.added_methods import add_methods
 from fedsim.study.cards.progress import Progress
@@ -298,7 +299,7 @@ def test_a_table_as_wide_as_the_benchmarks_fits_the_page_in_pdflatex(tmp_path):
         "variance": "0.0034",
         "seeds": "4 + 1 diverged",
     }
-    latex = format_as_latex([TextTable("unequal", tuple(cells), (tuple(cells.values()),))])
+    latex = render_latex(*stack_for_paper([Table("unequal", tuple(cells), (tuple(cells.values()),))]))
     assert all(name in latex for name in cells)
     page = rf"\documentclass{{article}}\usepackage{{booktabs}}\begin{{document}}{latex}\end{{document}}"
     (tmp_path / "paper.tex").write_text(page)

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from html import escape
 from pathlib import Path
 from typing import Any
 
 from fedsim.analysis.cards.result import PaperReproductionResult
-from fedsim.analysis.comparison import list_preparations
-from fedsim.analysis.comparison_files import write_tuning_report
-from fedsim.analysis.paper_table import escape_latex
+from fedsim.analysis.comparison_files import write_files, write_tuning_report
 from fedsim.analysis.render import figures
 from fedsim.analysis.render.html import HtmlReportSection, page
-from fedsim.analysis.views.card import format_as_latex
-from fedsim.analysis.views.chart import render_panels_png
+from fedsim.analysis.render.latex import render_latex
+from fedsim.analysis.results.facts import GENERAL, list_caveats
+from fedsim.analysis.views.card import stack_for_paper
+from fedsim.analysis.views.chart import name_methods, render_panels_png
+from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write
@@ -42,16 +44,17 @@ def write_paper_reproduction_files(result: PaperReproductionResult) -> None:
     content = json.dumps(
         to_json_types({KEY: CARD_FORMAT.version, **result.as_json()}), indent=1, ensure_ascii=False, allow_nan=False
     )
-    atomic_write(folder / JSON_FILE, f"{content}\n".encode())
-    prepared = list_preparations(result.comparisons)
-    comments = "".join(f"% {escape_latex(line)}\n" for line in prepared.as_lines())
-    atomic_write(folder / TEX_FILE, (comments + format_as_latex(result.summary_tables)).encode())
-    tables = [result.provenance_table, *(table for table in result.tables if table != prepared.table)]
+    notes = list_caveats(result.results, *result.card.shown_columns, GENERAL)
+    if paper := stack_for_paper(result.summary_tables):
+        paper[0] = replace(paper[0], notes=notes, appendix=build_choices_table(result.results))
+    write_files(folder, {JSON_FILE: f"{content}\n", TEX_FILE: render_latex(*paper)})
+    tables = [replace(result.provenance_table, notes=list_caveats(result.results, GENERAL)), *result.tables]
     command = f"<pre>fedsim reproduce {escape(result.name)}{' --quick' if result.quick else ''}</pre>"
     sections = [*map(HtmlReportSection.from_table, tables), *write_tuning_report(folder, result.comparisons)]
     sections += [HtmlReportSection.from_table(result.runs_table), HtmlReportSection("How to reproduce", command)]
-    atomic_write(folder / HTML_FILE, page(title, result.panels, sections).encode())
-    if result.panels:
+    panels = name_methods(result.panels, result.comparison._results.methods)
+    atomic_write(folder / HTML_FILE, page(title, panels, sections).encode())
+    if panels:
         title = escape_control_characters(title)
-        atomic_write(folder / PNG_FILE, render_panels_png(title, result.panels))
-        atomic_write(folder / SVG_FILE, figures.render_vector_figure(title, result.panels, "svg"))
+        atomic_write(folder / PNG_FILE, render_panels_png(title, panels))
+        atomic_write(folder / SVG_FILE, figures.render_vector_figure(title, panels, "svg"))

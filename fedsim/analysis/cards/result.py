@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import isfinite
@@ -16,12 +16,9 @@ from fedsim.analysis.cards.claims import (
     check_rounds_to_target_claim,
 )
 from fedsim.analysis.cards.records import RunRecord
-from fedsim.analysis.comparison import (
-    Comparison,
-    build_comparison_tables,
-    list_preparations,
-    list_time_and_update_count_tables,
-)
+from fedsim.analysis.comparison import Comparison
+from fedsim.analysis.results.facts import Settings
+from fedsim.analysis.results.methods import add_setting
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.run_result import NOT_RUN
 from fedsim.analysis.views.card import (
@@ -31,8 +28,10 @@ from fedsim.analysis.views.card import (
     read_rounds_to_target,
     read_values,
 )
-from fedsim.analysis.views.chart import AxisOptions, ForestPlot, MetricSubplot
-from fedsim.analysis.views.table import TextTable, format_difference_with_interval, format_mean_with_interval
+from fedsim.analysis.views.chart import AxisOptions, Chart, MetricSubplot
+from fedsim.analysis.views.comparison import list_measured_tables
+from fedsim.analysis.views.table import Table, format_difference_with_interval, format_mean_with_interval
+from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.metrics.registry import get_display_name
 from fedsim.scenario.card import Card, PublishedResult
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, describe_metric_and_round
@@ -74,6 +73,11 @@ class PaperReproductionResult:
         return dict(self.settings or {"": self.comparison})
 
     @property
+    def results(self) -> Settings:
+        """The runs of each setting."""
+        return {setting: comparison._results for setting, comparison in self.comparisons.items()}
+
+    @property
     def folder(self) -> Path:
         """The folder of all results."""
         return self.comparison.folder if "" in self.comparisons else self.comparison.folder.parents[1]
@@ -85,7 +89,7 @@ class PaperReproductionResult:
         for setting, comparison in self.comparisons.items():
             for run in comparison.entries:
                 if run.outcome.status == NOT_RUN:
-                    seeds.setdefault(_join(run.label, setting), []).append(run.seed)
+                    seeds.setdefault(add_setting(run.label, setting), []).append(run.seed)
         return seeds
 
     @cached_property
@@ -109,7 +113,7 @@ class PaperReproductionResult:
         ]
 
     @cached_property
-    def summary_tables(self) -> list[TextTable]:
+    def summary_tables(self) -> list[Table]:
         """The main table of each setting that has a run."""
         return [
             build_summary_table(self.card, setting, comparison, self.records)
@@ -118,7 +122,7 @@ class PaperReproductionResult:
         ]
 
     @property
-    def panels(self) -> list[MetricSubplot | ForestPlot]:
+    def panels(self) -> list[Chart]:
         """The plots of the comparison, or with `across` the main metric in each setting."""
         if "" in self.comparisons:
             return self.comparison.panels
@@ -130,7 +134,7 @@ class PaperReproductionResult:
         ]
 
     @property
-    def claims_table(self) -> TextTable:
+    def claims_table(self) -> Table:
         """A table of the paper's claims, each with its verdict and the measured difference."""
         rows = tuple(
             (
@@ -142,19 +146,17 @@ class PaperReproductionResult:
             )
             for result in self.claim_results
         )
-        return TextTable(
-            "Claims", ("claim", "verdict", f"difference {name_level(self.card)}", "seeds", "checked"), rows
-        )
+        return Table("Claims", ("claim", "verdict", f"difference {name_level(self.card)}", "seeds", "checked"), rows)
 
     @property
-    def published_numbers_table(self) -> TextTable | None:
+    def published_numbers_table(self) -> Table | None:
         """A table of the paper's numbers next to the measured ones, or None if no published numbers are listed."""
         rows = []
         for number in self.published_values:
             in_paper = f"{number['value']:g}" + (f" ± {number['spread']:g}" if number["spread"] is not None else "")
             rows.append(
                 (
-                    _join(number["of"], number["setting"]),
+                    add_setting(self.comparison.paper_names.get(number["of"], number["of"]), number["setting"]),
                     describe_metric_and_round(number["metric"], number["at"]),
                     in_paper,
                     number["text"],
@@ -163,10 +165,10 @@ class PaperReproductionResult:
                 )
             )
         header = ("", "metric", "paper", "here (mean ± 95 %)", "where", "verdict")
-        return TextTable("Published numbers", header, tuple(rows)) if rows else None
+        return Table("Published numbers", header, tuple(rows)) if rows else None
 
     @property
-    def runs_table(self) -> TextTable:
+    def runs_table(self) -> Table:
         """A table of all runs, with hashes of each run's scenario, selected clients, model parameters and data."""
         rows = []
         records = {record.summary["run"]: record for record in self.records}
@@ -178,12 +180,14 @@ class PaperReproductionResult:
                 )
                 record = records.get(summary.get("run"))
                 origin = ("", "", "") if record is None else (record.data[:16], record.commit, record.kernel)
-                rows.append((_join(entry.label, setting), str(entry.seed), entry.outcome.status, *hashes, *origin))
+                rows.append(
+                    (add_setting(entry.label, setting), str(entry.seed), entry.outcome.status, *hashes, *origin)
+                )
         header = ("", "seed", "state", "scenario hash", "schedule hash", "parameters (sha256)", "data (sha256)")
-        return TextTable("Runs", (*header, "commit", "kernel"), tuple(rows))
+        return Table("Runs", (*header, "commit", "kernel"), tuple(rows))
 
     @property
-    def provenance_table(self) -> TextTable:
+    def provenance_table(self) -> Table:
         """A table of the source paper and code, the differences from the paper, the seeds and the running time."""
         source, hours = self.card.source, self.card.hours
         expected = hours.quick if self.quick else hours.full
@@ -192,20 +196,20 @@ class PaperReproductionResult:
         rows += [("form", "quick" if self.quick else "full"), *(("changed", text) for text in self.overrides)]
         rows += [("seeds", ", ".join(map(str, self.comparison.seeds)))]
         rows += [("hours", f"{self.hours:.2g} on {self.cores} cores ({expected:g} expected on two)")]
-        return TextTable(self.card.title, ("", ""), tuple(rows))
+        return Table(self.card.title, ("", ""), tuple(rows))
 
     @property
-    def tables(self) -> list[TextTable]:
+    def tables(self) -> list[Table]:
         """The result tables: the paper's claims, its published numbers, and the measured metrics."""
         return [self.claims_table, *(table for _, table in self._published_and_measured_tables)]
 
     @cached_property
-    def _published_and_measured_tables(self) -> list[tuple[str, TextTable]]:
+    def _published_and_measured_tables(self) -> list[tuple[str, Table]]:
         """The tables that list a paper's published numbers and the values that fedsim measured when reproducing them.
 
         Each table is paired with the name of its metric.
         """
-        chosen = list_preparations(self.comparisons).table
+        chosen = build_choices_table(self.results)
         optional = {"published": self.published_numbers_table, "tuning": chosen}
         tables = [(name, table) for name, table in optional.items() if table is not None]
         is_plain = "" in self.comparisons and not (
@@ -214,15 +218,7 @@ class PaperReproductionResult:
         if not is_plain or any(run.outcome.curves is not None for run in self.comparison.entries):
             tables += [("summary", table) for table in self.summary_tables]
             return tables + [("differences", table) for table in build_difference_tables(self.card, self.comparisons)]
-        budgets = list_time_and_update_count_tables(self.comparison)
-        measured = build_comparison_tables(self.comparison, trials=False)
-        measured = measured[: len(measured) - len(budgets)]
-        # The tables of features, such as privacy, stand between those of the metrics and that of the target.
-        names = [measure.name for measure in self.comparison.measures]
-        names += [""] * (len(measured) - len(names))
-        if self.comparison.target is not None:
-            names[-1] = ROUNDS_TO_TARGET
-        return [*tables, *zip(names, measured, strict=True), *budgets]
+        return [*tables, *list_measured_tables(self.comparison)]
 
     def as_json(self) -> dict[str, Any]:
         """Return the results of reproducing a paper's experiment as a dict for card.json.
@@ -241,7 +237,7 @@ class PaperReproductionResult:
             "hours": {"expected": vars(self.card.hours), "spent": round(self.hours, 4), "cores": self.cores},
             "data": dict(self.data_hashes),
             "schedules": self._collect_participation_hashes(),
-            "tables": [{"metric": metric, **vars(table)} for metric, table in self._published_and_measured_tables],
+            "tables": [*self._describe_tables()],
             "published": self.published_values,
             "added": self.added,
             "not_run": self.not_run,
@@ -249,6 +245,13 @@ class PaperReproductionResult:
             "runs": [_describe_record(record) for record in self.records],
             **({"comparison": comparisons[""]} if "" in comparisons else {"settings": comparisons}),
         }
+
+    def _describe_tables(self) -> Iterator[dict[str, Any]]:
+        # Programs look up a row by its entry's label.
+        labeled = {setting: replace(one, paper_names={}) for setting, one in self.comparisons.items()}
+        result = replace(self, comparison=next(iter(labeled.values())), settings=labeled)
+        for metric, table in result._published_and_measured_tables:
+            yield {"metric": metric} | {key: getattr(table, key) for key in ("title", "header", "rows", "notes")}
 
     def _describe_comparison(self, comparison: Comparison) -> dict[str, Any]:
         described = comparison.as_json()
@@ -271,12 +274,8 @@ class PaperReproductionResult:
         for setting, comparison in self.comparisons.items():
             for entry in (entry for entry in comparison.entries if entry.outcome.status != NOT_RUN):
                 key = f"{entry.label} {entry.seed}" if entry.label in comparison.difference_notes else str(entry.seed)
-                hashes.setdefault(_join(key, setting), str(entry.outcome.summary.get("schedule_hash") or ""))
+                hashes.setdefault(add_setting(key, setting), str(entry.outcome.summary.get("schedule_hash") or ""))
         return hashes
-
-
-def _join(label: str, setting: str) -> str:
-    return f"{label}, {setting}" if setting else label
 
 
 def _describe_record(record: RunRecord) -> dict[str, Any]:

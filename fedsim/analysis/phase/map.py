@@ -12,7 +12,7 @@ import numpy as np
 from fedsim.analysis.phase.cells import PhaseDiagramAxis, PhaseDiagramCell
 from fedsim.analysis.results.paired_statistics import ConfidenceInterval, compute_t_confidence_interval
 from fedsim.analysis.run_result import RunResult
-from fedsim.analysis.views.table import TextTable
+from fedsim.analysis.views.table import Table
 from fedsim.core.contracts import Vector
 
 if TYPE_CHECKING:
@@ -214,7 +214,7 @@ class PhaseMap:
             )
         return pd.DataFrame(rows, columns=[*columns, *names, "confirmed"])
 
-    def as_table(self) -> TextTable:
+    def as_table(self) -> Table:
         """Return the 2-D grid of settings as text, with one letter for the best strategy in each cell.
 
         The letter is lowercase if that strategy's lead is not statistically significant.
@@ -227,7 +227,7 @@ class PhaseMap:
         rows.append((f"{self.x.key}:", *(str(value) for value in self.x.values)))
         names = ", ".join(f"{letter} {label}" for label, letter in letters.items())
         title = f"lowest squared error of {self.num_averaged_updates_text}: {names}; lowercase: not significant"
-        return TextTable(title, (f"{self.y.key}:", *("" for _ in self.x.values)), tuple(rows))
+        return Table(title, (f"{self.y.key}:", *("" for _ in self.x.values)), tuple(rows))
 
     if TYPE_CHECKING:  # Names of release 0.2.
         judged = num_averaged_updates_text

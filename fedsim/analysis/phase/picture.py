@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from fedsim.analysis.phase.cells import PhaseDiagramAxis, PhaseDiagramCell
-from fedsim.analysis.results.methods import COLORS
+from fedsim.analysis.render.palette import COLORS
 from fedsim.system.plot_style import AXIS_COLOR, STYLE, TEXT_COLOR
 from fedsim.system.terminal import escape_control_characters
 

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.analysis.pictures.canvas import create_figure, render_png
-from fedsim.analysis.results.methods import COLORS
+from fedsim.analysis.render.palette import COLORS
 from fedsim.store.database import Store
 from fedsim.system.plot_style import TEXT_COLOR
 

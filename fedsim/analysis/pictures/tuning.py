@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.analysis.pictures.canvas import create_figure, render_png
+from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
-from fedsim.analysis.views.table import choose_digits, format_hyperparameter_value
+from fedsim.analysis.views.table import format_hyperparameter_value
 from fedsim.metrics.registry import higher_is_better
 from fedsim.system.terminal import escape_control_characters
 

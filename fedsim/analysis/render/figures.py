@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from fedsim.analysis.results.methods import get_line_style
+from fedsim.analysis.render.palette import get_line_style
 from fedsim.analysis.views.chart import (
+    Chart,
     ForestPlot,
     MetricSubplot,
     collect_styles,
@@ -63,7 +64,7 @@ _STYLE: dict[Any, Any] = STYLE | {
 
 def render_vector_figure(
     title: str,
-    panels: Sequence[MetricSubplot | ForestPlot],
+    panels: Sequence[Chart],
     kind: Literal["pdf", "svg"],
     width: Literal["column", "text"] | None = None,
     heading: str | None = None,
@@ -87,7 +88,7 @@ def render_vector_figure(
 
 def draw_paper_figure(
     figure: Figure,
-    panels: Sequence[MetricSubplot | ForestPlot],
+    panels: Sequence[Chart],
     width: Literal["column", "text"] | None = None,
     heading: str | None = None,
 ) -> None:
@@ -163,7 +164,7 @@ def _count_legend_columns(labels: Sequence[str], inches: float) -> int:
     return 1
 
 
-def _draw_panel(axes: Axes, panel: MetricSubplot | ForestPlot, styles: Mapping[str, int], inches: float) -> None:
+def _draw_panel(axes: Axes, panel: Chart, styles: Mapping[str, int], inches: float) -> None:
     from matplotlib.ticker import MaxNLocator
 
     if isinstance(panel, ForestPlot):

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import re
+from base64 import b64encode
 from collections.abc import Sequence
 from dataclasses import dataclass
 from html import escape
 from importlib.resources import files
 
-from fedsim.analysis.render.html_charts import NUM_CURVE_STYLES, render_forest_plot, render_line_chart_html
-from fedsim.analysis.views.chart import ForestPlot, MetricSubplot, collect_styles, describe_panel_bands
-from fedsim.analysis.views.table import TextTable
+from fedsim.analysis.render.html_charts import format_style, render_forest_plot, render_line_chart_html
+from fedsim.analysis.render.palette import build_style_sheet
+from fedsim.analysis.views.chart import Chart, MetricSubplot, collect_styles, describe_panel_bands
+from fedsim.analysis.views.table import Table
 from fedsim.system.terminal import escape_control_characters
 
 
@@ -23,17 +25,15 @@ class HtmlReportSection:
     folded: bool = False
 
     @classmethod
-    def from_table(cls, table: TextTable, *, folded: bool = False) -> HtmlReportSection:
+    def from_table(cls, table: Table, *, folded: bool = False) -> HtmlReportSection:
         """Return a report section that shows a table. The text of every cell is HTML-escaped."""
-        head = "".join(f'<th scope="col">{escape(cell)}</th>' for cell in table.header)
-        rows = (
-            f'<tr><th scope="row">{escape(row[0])}</th>{"".join(f"<td>{escape(cell)}</td>" for cell in row[1:])}</tr>'
-            for row in table.rows
-        )
-        html = f"<table><thead><tr>{head}</tr></thead><tbody>{''.join(rows)}</tbody></table>"
-        attributes = f'class="wide" tabindex="0" role="region" aria-label="{escape(table.title)}"'
-        notes = "".join(f"<p>{escape(note)}</p>" for note in table.notes)
-        return cls(table.title, f"<div {attributes}>{html}</div>{notes}", folded)
+        return cls(table.title, render_html(table, has_caption=False), folded)
+
+    @classmethod
+    def from_picture(cls, title: str, description: str, png: bytes) -> HtmlReportSection:
+        """Return a report section that holds a picture."""
+        image = f'<img alt="{escape(description)}" src="data:image/png;base64,{b64encode(png).decode()}">'
+        return cls(title, _scroll(image, title))
 
     @property
     def anchor(self) -> str:
@@ -49,7 +49,24 @@ class HtmlReportSection:
         return f'<section class="card part" id="{self.anchor}">{heading}{self.body}</section>'
 
 
-def page(title: str, panels: Sequence[MetricSubplot | ForestPlot], sections: Sequence[HtmlReportSection] = ()) -> str:
+def render_html(table: Table, *, has_caption: bool = True) -> str:
+    """Return a table and its notes, for a report or a notebook."""
+    head = "".join(f'<th scope="col">{escape(cell)}</th>' for cell in table.flat_header)
+    body = ""
+    for row in table.rows:
+        name, *cells = (escape(cell) if isinstance(cell, str) else cell.join(escape, "<b>{}</b>") for cell in row)
+        body += f'<tr><th scope="row">{name}</th>{"".join(f"<td>{cell}</td>" for cell in cells)}</tr>'
+    caption = f"<caption>{escape(table.title)}</caption>" * has_caption
+    html = _scroll(f"<table>{caption}<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>", table.title)
+    return escape_control_characters(html + "".join(f"<p>{escape(note)}</p>" for note in table.notes))
+
+
+def _scroll(html: str, title: str) -> str:
+    region = f'tabindex="0" role="region" aria-label="{escape(title)}"'
+    return f'<div class="wide" style="overflow-x:auto" {region}>{html}</div>'
+
+
+def page(title: str, panels: Sequence[Chart], sections: Sequence[HtmlReportSection] = ()) -> str:
     """Return a self-contained HTML page with interactive charts. It supports dark mode, small screens and printing.
 
     Parameters
@@ -70,7 +87,7 @@ def page(title: str, panels: Sequence[MetricSubplot | ForestPlot], sections: Seq
     labels, caption = collect_styles(panels), describe_panel_bands(panels)
     sample = '<svg viewBox="0 0 28 8" width="28" height="8" aria-hidden="true"><path d="M0 4h28"/></svg>'
     legend = "".join(
-        f'<li><button type="button" aria-pressed="true" data-curve="{k}" class="c{k % NUM_CURVE_STYLES}">{sample}'
+        f'<li><button type="button" aria-pressed="true" data-curve="{k}" {format_style(k)}>{sample}'
         f"{escape(label)}</button></li>"
         for label, k in labels.items()
     )
@@ -82,10 +99,10 @@ def page(title: str, panels: Sequence[MetricSubplot | ForestPlot], sections: Seq
         f'<li><a href="#{section.anchor}">{escape(section.title.partition(" (")[0])}</a></li>' for section in sections
     )
     package = files(__package__)
-    style, script = ((package / name).read_text("utf-8") for name in ("look.css", "page.js"))
+    style, script = ((package / name).read_text("utf-8") for name in ("page.css", "page.js"))
     return _PAGE.format(
         title=escape(escape_control_characters(title)),
-        style=style + (package / "page.css").read_text("utf-8"),
+        style=build_style_sheet() + style,
         script=script,
         links=f'<nav aria-label="Sections"><ul class="links">{links}</ul></nav>' if len(sections) > 2 else "",
         legend=f'<ul class="legend" aria-label="Curves">{legend}</ul>' if labels else "",

@@ -9,17 +9,19 @@ from collections.abc import Mapping
 from html import escape
 
 import numpy as np
-import numpy.typing as npt
 
 from fedsim.analysis.render.axis import ChartAxis
-from fedsim.analysis.results.confidence_bands import ConfidenceBand
+from fedsim.analysis.render.palette import split_style
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, Vector
+from fedsim.analysis.results.digits import format_number
 from fedsim.analysis.views.chart import ForestPlot, MetricSubplot
-from fedsim.analysis.views.table import format_difference_with_interval, format_number
+from fedsim.analysis.views.table import format_difference_with_interval
 from fedsim.metrics.registry import get_metric_or_placeholder
 
-NUM_CURVE_STYLES = 8
-"""The number of distinct curve styles. The colors are in `look.css` and the dash patterns in `page.css`."""
-Vector = npt.NDArray[np.float64]
+
+def format_style(style: int) -> str:
+    """Return the attribute that gives an element a curve's color and dash."""
+    return 'style="--c:var(--c{});--dash:var(--d{})"'.format(*split_style(style))
 
 
 def render_line_chart_html(panel: MetricSubplot, labels: Mapping[str, int]) -> str:
@@ -49,11 +51,9 @@ def render_line_chart_html(panel: MetricSubplot, labels: Mapping[str, int]) -> s
             outline_x = np.concatenate([curve.rounds[finite], curve.rounds[finite][::-1]])
             outline_y = np.concatenate([np.minimum(curve.high, y.high)[finite], low[finite][::-1]])
             outline = _format_svg_points(x.map_values_to_positions(outline_x), y.map_values_to_positions(outline_y))
-            shapes.append(f'<polygon class="s{k} c{k % NUM_CURVE_STYLES}" points="{outline}"/>')
+            shapes.append(f'<polygon class="s{k}" {format_style(k)} points="{outline}"/>')
         points = _format_svg_points(x.map_values_to_positions(curve.rounds), y.map_values_to_positions(curve.mean))
-        shapes.append(
-            f'<polyline class="s{k} c{k % NUM_CURVE_STYLES}" data-label="{escape(label)}" points="{points}"/>'
-        )
+        shapes.append(f'<polyline class="s{k}" {format_style(k)} data-label="{escape(label)}" points="{points}"/>')
     if panel.target is not None:
         target_y = 1000 * (1 - float(y.map_values_to_positions(panel.target)))
         shapes.append(f'<line class="target" x1="0" x2="1000" y1="{target_y:.1f}" y2="{target_y:.1f}"/>')
@@ -80,7 +80,7 @@ def render_forest_plot(panel: ForestPlot, labels: Mapping[str, int]) -> str:
     x = ChartAxis.from_values(np.array(ends))
     zero, rows = 100 * float(x.map_values_to_positions(0.0)), []
     for row, (label, difference) in enumerate(panel.rows.items()):
-        k = labels.get(label, row) % NUM_CURVE_STYLES
+        k = format_style(labels.get(label, row))
         low, mean, high = (
             100 * float(x.map_values_to_positions(value))
             for value in (difference.low, difference.mean, difference.high)
@@ -88,7 +88,7 @@ def render_forest_plot(panel: ForestPlot, labels: Mapping[str, int]) -> str:
         bar = f'<i class="bar" style="left:{low:.2f}%;width:{high - low:.2f}%"></i>' if np.isfinite(high - low) else ""
         dot = f'<b class="{"full" if difference.sign_if_significant else "open"}" style="left:{mean:.2f}%"></b>'
         description = f"{format_difference_with_interval(difference)}, p = {format_number(difference.p_value, '.2g')}"
-        rows.append(f'<li class="c{k}" title="{escape(description)}"><span>{escape(label)}</span>{bar}{dot}</li>')
+        rows.append(f'<li {k} title="{escape(description)}"><span>{escape(label)}</span>{bar}{dot}</li>')
     ticks = "".join(
         f'<span class="x" style="left:{100 * position:.2f}%">{text}</span>' for position, text in x.compute_ticks(5)
     )

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from decimal import Decimal
 from math import isfinite
 
+from fedsim.metrics.registry import get_metric_bounds
+
 
 @dataclass(frozen=True)
 class Digits:
@@ -41,3 +43,13 @@ class Digits:
         if not isfinite(value):
             return "–"
         return self.format_mantissa(value, sign) + (f"e{self.power:+03d}" if self.power else "")
+
+
+def choose_digits(value: float, metric: str = "") -> Digits:
+    """Return the digits for a value of a metric that is not shown in percent."""
+    return Digits.choose(value, 1 if metric and get_metric_bounds(metric) == (0, 1) else None)
+
+
+def format_number(value: float, form: str) -> str:
+    """Format a number, or return a dash if it is not finite."""
+    return f"{value:{form}}" if isfinite(value) else "–"

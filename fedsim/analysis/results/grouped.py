@@ -6,42 +6,39 @@ A group counts the latest successful run of each seed. If none succeeded, it has
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from math import nan
+from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.privacy import build_privacy_plots, build_privacy_tables
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_confidence_band
+from fedsim.analysis.results.methods import Method
 from fedsim.analysis.results.paired_statistics import Paired
 from fedsim.analysis.results.run_grouping import label_groups
-from fedsim.analysis.results.run_set import RecordedRun, RunSet, get_global_model_metric, pick_run_per_seed
-from fedsim.analysis.results.variance import (
-    AVERAGED,
-    average_recent_rounds,
-    describe_rounds,
-    explain_estimates,
-    is_estimate,
+from fedsim.analysis.results.run_set import (
+    RecordedRun,
+    RunSet,
+    find_preparation,
+    get_global_model_metric,
+    note_training_examples,
+    pick_run_per_seed,
 )
-from fedsim.analysis.staleness import build_staleness_panels
-from fedsim.analysis.tenths import Summaries, build_tenth_plots, build_tenth_tables
-from fedsim.analysis.views.budgets import (
-    BUDGET_METRICS,
-    TrainingBudgetCurves,
-    add_time_and_update_count_plots,
-    build_budget_curves,
-)
-from fedsim.analysis.views.chart import ForestPlot, MetricSubplot
-from fedsim.analysis.views.clients import build_client_score_plots, note_training_examples, read_client_scores
-from fedsim.analysis.views.table import TextTable
+from fedsim.analysis.results.variance import AVERAGED, average_recent_rounds, describe_rounds, is_estimate
+from fedsim.analysis.results.vectors import read_client_scores
+from fedsim.analysis.results.x_axis import BUDGET_METRICS
+from fedsim.metrics.client_scores import ClientScores
 from fedsim.metrics.declarations import RANKED_ON_REQUEST, select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, Reduction
 from fedsim.metrics.registry import get_metric_bounds, get_metric_or_placeholder
 from fedsim.metrics.validity import is_global_model_untrained, is_measured
 from fedsim.store.queries import Series
+
+Summaries = Mapping[str, Iterable[Mapping[str, Any]]]
+"""The summaries of the runs of each label, one per seed."""
 
 
 def reduce_curve(curve: Series, how: Reduction, last: int = 1) -> float:
@@ -69,6 +66,7 @@ class Results:
     baseline : the label that the others are compared with. The default is the first.
     last : the number of final evaluations to average.
     any_data : as in `RecordedRun.choose_metric`.
+    described : the methods by label. By default, their runs describe them.
     """
 
     runs: RunSet
@@ -76,6 +74,7 @@ class Results:
     baseline: str | None = None
     last: int = 1
     any_data: bool = False
+    described: Mapping[str, Method] | None = None
 
     @classmethod
     def from_repeats(cls, runs: RunSet, prefix: str = "") -> Results:
@@ -83,6 +82,12 @@ class Results:
         groups = runs.group_repeats()
         labels = label_groups([[run.row for run in group] for group in groups], prefix)
         return cls(runs, dict(zip(labels, groups, strict=True)))
+
+    @classmethod
+    def from_names(cls, runs: RunSet, groups: Mapping[str, Sequence[RecordedRun]], last: int) -> Results:
+        """Take groups that are labeled with their names, for a view that marks stand-ins."""
+        described = {name: Method(name, preparation=find_preparation(group)) for name, group in groups.items()}
+        return cls(runs, groups, last=last, any_data=True, described=described)
 
     @cached_property
     def counted(self) -> dict[str, dict[int, RecordedRun]]:
@@ -101,12 +106,23 @@ class Results:
         return ", ".join(f"{count} {status}" for status, count in counts.items())
 
     @cached_property
-    def paper_names(self) -> dict[str, str]:
-        """Each group's name in figures. A group keeps its label if that name is not unique."""
-        names = self.runs.name_series()
-        short = {label: names.get(runs[0].row.run, label) for label, runs in self.groups.items()}
-        uses = Counter(short.values())
-        return {label: text if uses[text] == 1 else label for label, text in short.items()}
+    def methods(self) -> Mapping[str, Method]:
+        """Each group's description. A group whose name would not be unique is named by its label."""
+        if self.described is not None:
+            return self.described
+        by_run = self.runs.name_series()
+        names = {label: by_run.get(runs[0].row.run, label) for label, runs in self.groups.items()}
+        uses = Counter(names.values())
+        names = {label: name if uses[name] == 1 else label for label, name in names.items()}
+        styles = self.runs.choose_styles(names.values())
+        return {
+            label: Method(name, styles[name], find_preparation(self.groups[label])) for label, name in names.items()
+        }
+
+    @property
+    def titles(self) -> dict[str, str]:
+        """Each group's name in a table's row."""
+        return {label: method.title for label, method in self.methods.items()}
 
     def list_table_metrics(self, requested: Sequence[str] = ()) -> list[str]:
         """Return the metrics that declare a table or are `requested`, if a run has a meaningful value of them."""
@@ -143,14 +159,9 @@ class Results:
             return "mean over probes"
         return describe_rounds(curve for label in self.groups for curve in self.read_curves(metric, label).values())
 
-    def list_notes(self, metric: str) -> list[str]:
-        """Return what a reader of a metric's table must know about it."""
-        return explain_estimates(self.summaries) if is_estimate(self.runs.define(metric)) else []
-
     def get_title(self, metric: str) -> str:
         """Return a metric's name, with a note if it was measured on training examples."""
-        summaries = ({"judged": run.client_evaluation} for runs in self.groups.values() for run in runs)
-        return self.runs.get_title(metric) + note_training_examples(metric, summaries)
+        return self.runs.get_title(metric) + note_training_examples(metric, self.runs.runs)
 
     def read_curve(self, run: RecordedRun, metric: str) -> Series | None:
         """Return a run's (rounds, values), or None if the metric is not measured."""
@@ -211,11 +222,8 @@ class Results:
         bands = {label: self.compute_band(metric, label, kind, max_points) for label in self.groups}
         return {label: band for label, band in bands.items() if len(band.rounds)}
 
-    def build_budget_curves(self, metric: str) -> list[TrainingBudgetCurves]:
-        """Return a metric over simulated time and over client updates, if all runs simulate time."""
-        return build_budget_curves(metric, [*self.groups], self._read_budget_curves)
-
-    def _read_budget_curves(self, metric: str, label: str) -> dict[int, Series]:
+    def read_budget_curves(self, metric: str, label: str) -> dict[int, Series]:
+        """Return a group's counted curves, or that of a lone run even if it is unfinished."""
         return self.read_curves(metric, label, drawn=len(self.runs.runs) == 1)
 
     @cached_property
@@ -223,23 +231,8 @@ class Results:
         """The summaries of the drawn runs, by label."""
         return {label: [run.row.summary for run in runs.values()] for label, runs in self.drawn.items()}
 
-    def build_feature_tables(self) -> list[TextTable]:
-        """Return the tables that are not one number per run."""
-        return [*build_privacy_tables(self.summaries), *build_tenth_tables(self.summaries)]
-
-    def add_feature_panels(
-        self, panels: list[MetricSubplot | ForestPlot], budgets: list[TrainingBudgetCurves], band: str = "ci"
-    ) -> list[MetricSubplot | ForestPlot]:
-        """Extend the curves over rounds with the plots against time, staleness and the clients."""
-        return [
-            *add_time_and_update_count_plots(panels, budgets, self._read_budget_curves, [*self.groups], band),
-            *build_staleness_panels(self.summaries, band),
-            *self._build_client_score_plots(band),
-            *build_tenth_plots(self.summaries, band),
-            *build_privacy_plots(self.summaries, band),
-        ]
-
-    def _build_client_score_plots(self, band: str) -> list[MetricSubplot]:
+    def read_client_scores(self) -> dict[str, list[ClientScores]]:
+        """Return the latest per-client evaluation of each drawn run, by label."""
         scores = {}
         for store, runs in self.runs.open_databases():
             for run in runs:
@@ -248,9 +241,7 @@ class Results:
                     if is_global_model_untrained(run.row.summary):
                         values = {kind: value for kind, value in scores[run].values.items() if kind != "client"}
                         scores[run] = replace(scores[run], values=values)
-        return build_client_score_plots(
-            {label: [scores[run] for run in runs.values() if run in scores] for label, runs in self.drawn.items()}, band
-        )
+        return {label: [scores[run] for run in runs.values() if run in scores] for label, runs in self.drawn.items()}
 
 
 def _smooth(curve: Series, window: int) -> Series:

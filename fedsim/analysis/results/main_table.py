@@ -13,6 +13,8 @@ from typing import Literal, get_args
 
 import numpy as np
 
+from fedsim.analysis.results.facts import GENERAL, Settings, list_caveats
+from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.measures import DIVERGED, UNREACHED, Measure, Sample, parse_amount, parse_budget
 from fedsim.analysis.results.paired_statistics import (
     CONFIDENCE_LEVEL,
@@ -20,7 +22,6 @@ from fedsim.analysis.results.paired_statistics import (
     PairedRounds,
     compute_t_confidence_interval,
 )
-from fedsim.analysis.results.preparation import Preparations
 from fedsim.analysis.results.run_set import (
     METHOD,
     Coordinates,
@@ -33,10 +34,9 @@ from fedsim.analysis.results.run_set import (
     pick_run_per_seed,
 )
 from fedsim.analysis.results.run_sources import MISSING
-from fedsim.analysis.results.variance import explain_estimates, is_estimate
+from fedsim.analysis.results.variance import is_estimate
 from fedsim.core import ScenarioError
 from fedsim.metrics.client_scores import SHARED_TEST_SET
-from fedsim.privacy.description import describe_units_of_epsilon
 
 Spread = Literal["sd", "ci", "none"]
 WORSE = "▽"
@@ -146,7 +146,7 @@ class MainTable:
     columns: Sequence[Column]
     cells: Sequence[Sequence[Cell]]
     notes: list[str] = field(default_factory=list)
-    prepared: Preparations = field(default_factory=lambda: Preparations({}))
+    settings: Settings = field(default_factory=dict)
 
     @property
     def measures(self) -> list[Measure]:
@@ -197,31 +197,26 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
         for row in rows
     ]
     table = MainTable(options, row_keys, column_keys, rows, columns, cells)
-    table = replace(table, prepared=_collect_preparations(keys, runs.order(keys, groups), picked))
+    table = replace(table, settings=_split_by_setting(runs, keys, groups, options.last))
     baseline = _compare_rivals(table, groups)
     table.notes.extend(_describe_table(table, expected, baseline))
-    table.notes.extend(describe_units_of_epsilon(run.get_summary_section("privacy") for run in runs.runs))
-    if any(is_estimate(runs.define(measure.metric)) for measure in measures):
-        summaries = {name: [run.row.summary for run in members] for (name,), members in runs.group([METHOD]).items()}
-        table.notes.extend(f"Sampling variance: {note}." for note in explain_estimates(summaries))
     if repeats := sum(len(groups[place]) - len(seeds) for place, seeds in picked.items()):
         table.notes.append(f"Left out: {repeats} runs that repeat a seed.")
     table.notes.extend(runs.describe_earlier_runs(keys))
-    table.notes.extend(table.prepared.notes)
+    table.notes.extend(list_caveats(table.settings, *(measure.metric for measure in measures), GENERAL))
     return table
 
 
-def _collect_preparations(
-    keys: Sequence[str], places: Sequence[Coordinates], picked: Mapping[Coordinates, Mapping[int, RecordedRun]]
-) -> Preparations:
-    """Return what the plans of comparisons say about the cells' runs."""
-    methods = {}
-    for place in places:
-        known = [run for run in picked[place].values() if run.entry and run.entry.preparation]
-        if (run := max(known, key=lambda run: run.row.started, default=None)) and run.entry and run.entry.preparation:
-            setting = (format_key_value(key, value) for key, value in zip(keys, place, strict=True) if key != METHOD)
-            methods[run.name_method(keys), ", ".join(setting)] = run.entry.preparation
-    return Preparations(methods)
+def _split_by_setting(
+    runs: RunSet, keys: Sequence[str], groups: Mapping[Coordinates, Sequence[RecordedRun]], last: int
+) -> Settings:
+    by_setting: dict[str, dict[str, Sequence[RecordedRun]]] = {}
+    for place in runs.order(keys, groups):
+        setting = ", ".join(
+            format_key_value(key, value) for key, value in zip(keys, place, strict=True) if key != METHOD
+        )
+        by_setting.setdefault(setting, {})[groups[place][0].name_method(keys)] = groups[place]
+    return {setting: Results.from_names(runs, named, last) for setting, named in by_setting.items()}
 
 
 def _choose_keys(runs: RunSet, options: TableOptions) -> tuple[list[str], list[str]]:

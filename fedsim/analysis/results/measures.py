@@ -11,10 +11,9 @@ import numpy as np
 
 from fedsim.analysis.results.grouped import reduce_curve
 from fedsim.analysis.results.paired_statistics import RoundsToTarget, rounds_to_target
-from fedsim.analysis.results.run_set import RecordedRun, RunSet
+from fedsim.analysis.results.run_set import RecordedRun, RunSet, note_training_examples
 from fedsim.analysis.results.variance import describe_rounds, is_estimate
-from fedsim.analysis.results.x_axis import convert_metric_to_x_coordinates, get_metric_for_axis
-from fedsim.analysis.views.clients import note_training_examples
+from fedsim.analysis.results.x_axis import get_metric_for_axis, measure_spending
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import check_target_in_metric_range, get_display_name, get_metric_or_placeholder
 from fedsim.metrics.validity import NOT_MEASURED
@@ -121,8 +120,7 @@ class Measure:
         """The heading of the measure's columns."""
         name = self.runs.get_title(self.metric)
         title = name if self.target is None else f"rounds to {name} {self.target:.10g}"
-        summaries = ({"judged": run.client_evaluation} for run in self.runs.runs)
-        return title + note_training_examples(self.metric, summaries)
+        return title + note_training_examples(self.metric, self.runs.runs)
 
     @property
     def description(self) -> str:
@@ -170,7 +168,7 @@ class Measure:
             return self._build_sample(float(kept.mean()), "", "") if len(kept) else Sample(problem=NOT_MEASURED)
         if self.budget is not None:
             axis, limit = self.budget
-            spent = self._measure_spending(run, axis, rounds)
+            spent = measure_spending(self.runs, run, [axis], rounds)
             if spent is None or spent[0] > limit:
                 return Sample(problem=NOT_MEASURED)
             rounds, values = rounds[spent <= limit], values[spent <= limit]
@@ -192,17 +190,6 @@ class Measure:
 
     def _read_curve(self, run: RecordedRun, metric: str) -> Series | None:
         return self.runs.read_curves([metric]).get((run.row.run, metric))
-
-    def _measure_spending(self, run: RecordedRun, axis: str, rounds: np.ndarray) -> np.ndarray | None:
-        """Return how much of the budget a run had spent by each of the rounds, or None if it does not report that."""
-        if axis == "round":
-            return rounds
-        names = [axis]
-        if axis == "bytes":
-            names = ["bytes_exchanged"] if self._read_curve(run, "bytes_exchanged") else ["bytes_up", "bytes_down"]
-        curves = {name: self._read_curve(run, get_metric_for_axis(name)) for name in names}
-        totals = [convert_metric_to_x_coordinates(name, curve) for name, curve in curves.items() if curve]
-        return np.sum([np.interp(rounds, *total) for total in totals], axis=0) if totals else None
 
 
 def parse_budget(runs: RunSet, text: str) -> tuple[str, float]:

@@ -1,20 +1,95 @@
-"""Give each method a color and a dash pattern that do not depend on the order of the runs.
+"""The one description of a method: its name, its style, the folders of its runs, and how it was prepared.
 
-The colors are from Okabe and Ito (2008), which color-blind readers can distinguish. A style is a number that selects
-both.
+Programs look an entry up by its *label*, such as `fedstale:beta=0.3`. Every view shows its *name*, such as
+FedStale (β = 0.3). `facts.py` derives its caveats.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from hashlib import sha256
 from itertools import chain, count
 from typing import Any
 
-COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#2B2B2B", "#8A7B00")
-DASHES = ("-", (0, (5, 1.5)), (0, (1, 1.2)), (0, (6, 1.5, 1, 1.5)), (0, (3, 1)), (0, (8, 2)), "-", (0, (2, 2)))
+from fedsim.analysis.results.digits import choose_digits
+from fedsim.analysis.tuning import BUDGET_SPENT, GridSearchResults, TuningCandidateResult
+from fedsim.scenario import slugify
+
+NUM_COLORS = 8
 _SALT = 489191
 """With this salt, the methods that are compared most often prefer different styles."""
+
+
+@dataclass(frozen=True)
+class Preparation:
+    """How one method was prepared in one setting.
+
+    Attributes
+    ----------
+    chosen_by : the metric and the data that chose its values.
+    trials : the `values` and `score` as text, and the ids of the `runs`, of each trial. The best comes first.
+    """
+
+    knows_probabilities: bool = False
+    chosen_by: str = ""
+    verdict: str = "not tuned"
+    trials: tuple[Mapping[str, Any], ...] = ()
+
+    @classmethod
+    def of(cls, label: str, strategy: Any, tuning: GridSearchResults | None) -> Preparation:
+        """Describe an entry of a comparison."""
+        knows = strategy is not None and bool((strategy.rule or strategy).needs_probabilities())
+        if tuning is None or label not in tuning.best_settings_by_method:
+            return cls(knows)
+        verdict = tuning.get_verdict(label)
+        if verdict == BUDGET_SPENT:
+            verdict += f", at the edge of {', '.join(tuning.find_open_keys(label))}"
+        trials = tuple(_describe_trial(point, tuning.metric) for point in tuning.rank_trials(label))
+        return cls(knows, tuning.selection_metric_text, verdict, trials)
+
+
+def _describe_trial(point: TuningCandidateResult, metric: str) -> dict[str, Any]:
+    score = choose_digits(point.mean, metric).format(point.mean) if point.has_score else "diverged"
+    return {"values": point.settings_text, "score": score, "runs": [*point.run_ids] or [""] * len(point.results)}
+
+
+@dataclass(frozen=True)
+class Method:
+    """A method as every view shows it.
+
+    Attributes
+    ----------
+    style : the number that selects its color and dash.
+    preparation : None if no comparison has recorded one.
+    conditions : what it does not share with its rivals, such as "different data".
+    """
+
+    name: str
+    style: int = 0
+    preparation: Preparation | None = None
+    conditions: str = ""
+
+    @property
+    def title(self) -> str:
+        """The name in a table's row."""
+        return f"{self.name} [{self.conditions}]" if self.conditions else self.name
+
+
+def add_setting(name: str, setting: str) -> str:
+    """Name a method in one of several settings."""
+    return f"{name}, {setting}" if setting else name
+
+
+def name_run_folder(label: str) -> str:
+    """Return the start of a run folder's name. A long label is cut, but keeps the seed at its end.
+
+    >>> name_run_folder("fedstale:beta=0.3-seed1"), name_run_folder("x" * 99 + "-seed12")[-9:]
+    ('fedstale-beta-0.3-seed1', 'xx-seed12')
+    """
+    name, seed = slugify(label), re.search(r"seed\d+$", label)
+    return name if seed is None or name.endswith(seed[0]) else f"{slugify(label[: seed.start()])}-{seed[0]}"
 
 
 def assign_styles(names: Iterable[str], taken: Mapping[str, int] | None = None) -> dict[str, int]:
@@ -26,13 +101,7 @@ def assign_styles(names: Iterable[str], taken: Mapping[str, int] | None = None) 
     styles = dict(taken or {})
     for name in sorted({*names} - styles.keys(), key=lambda name: (len(name), name)):
         preferred = sha256(f"{_SALT}{name.partition(' (')[0]}".encode(errors="replace")).digest()[0]
-        candidates = chain(((preferred + step) % len(COLORS) for step in range(len(COLORS))), count(len(COLORS)))
+        candidates = chain(((preferred + step) % NUM_COLORS for step in range(NUM_COLORS)), count(NUM_COLORS))
         used = {*styles.values()}
         styles[name] = next(style for style in candidates if style not in used)
     return styles
-
-
-def get_line_style(style: int) -> dict[str, Any]:
-    """Return a style as Matplotlib's `color` and `ls`. When the colors repeat, they get other dashes."""
-    cycle, index = divmod(style, len(COLORS))
-    return {"color": COLORS[index], "ls": DASHES[(index + 3 * cycle) % len(DASHES)]}

@@ -10,7 +10,7 @@ A non-finite value marks a run that failed or diverged, and is ignored. `count` 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import ceil, comb, isnan, nan, sqrt
@@ -171,6 +171,19 @@ class Paired:
         """The p-values of the differences after Holm's correction."""
         adjusted = adjust_p_values_by_holm([difference.p_value for difference in self.differences.values()])
         return dict(zip(self.differences, adjusted, strict=True))
+
+    def find_winner(self, better: str | None, without: Collection[str] = ()) -> str | None:
+        """Return the label whose paired interval beats each rival that has a value, if there is one."""
+        rivals = {
+            name: self.values[name] for name, mean in self.intervals.items() if mean.count and name not in without
+        }
+        for label in rivals if better else ():
+            sides = {
+                other.sign_if_significant for other in Paired(rivals, label, level=self.level).differences.values()
+            }
+            if sides == {"below" if better == "higher" else "above"}:
+                return label
+        return None
 
     def _subtract_baseline(self, label: str, seeds: Sequence[int]) -> PairedDifference:
         own, baseline = ([self.values[name][seed] for seed in seeds] for name in (label, self.baseline))

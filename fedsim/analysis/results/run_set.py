@@ -19,14 +19,14 @@ from typing import Any
 import numpy as np
 
 from fedsim.analysis.frames import find_database_with_all_metrics, open_database_for_reading, read_rounds_csv
-from fedsim.analysis.results.methods import assign_styles
+from fedsim.analysis.results.methods import Preparation, assign_styles
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, MAX_CACHED_LENGTH, SECTION_PATTERN, flatten_yaml
 from fedsim.analysis.results.study_plan import PlanEntry, read_plan
 from fedsim.analysis.results.variance import define_for_runs, is_estimate, scale_by_server_rate
 from fedsim.analysis.run_result import SUCCESS_STATUSES
 from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
-from fedsim.metrics.client_scores import SHARED_TEST_SET
+from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES, SHARED_TEST_SET
 from fedsim.metrics.declarations import read_declaration
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
@@ -49,6 +49,7 @@ from fedsim.store.queries import RunMetricKey, Series, list_metric_names, read_m
 
 METHOD = "strategy"
 NO_VALUE = "none"
+_PER_CLIENT_METRIC = re.compile(r"(client|cluster_client|personal|last_seen)_")
 _IRRELEVANT_SECTIONS = IGNORED_SECTIONS - {"evaluate"}
 _IRRELEVANT_KEYS = ("evaluate.batch_size", "memory.tier")
 
@@ -200,6 +201,19 @@ def get_global_model_metric(metric: str) -> str:
     ('client_accuracy_mean', 'test_loss')
     """
     return f"client_{metric.removeprefix('personal_')}" if metric.startswith("personal_") else metric
+
+
+def note_training_examples(metric: str, runs: Iterable[RecordedRun]) -> str:
+    """Return a suffix for the title of a per-client metric if a run measured it on training examples, or else ""."""
+    is_per_client = _PER_CLIENT_METRIC.match(metric) and metric != "client_updates"
+    on_training = is_per_client and any(run.client_evaluation.get("on") == ON_TRAINING_EXAMPLES for run in runs)
+    return ", on training examples" if on_training else ""
+
+
+def find_preparation(runs: Iterable[RecordedRun]) -> Preparation | None:
+    """Return how a method was prepared, according to the plan of its latest run."""
+    latest_first = sorted(runs, key=lambda run: run.row.started, reverse=True)
+    return next((run.entry.preparation for run in latest_first if run.entry and run.entry.preparation), None)
 
 
 def list_differing_keys(runs: Iterable[RecordedRun]) -> list[str]:

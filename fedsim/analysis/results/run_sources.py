@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -82,11 +83,14 @@ def read_run_folders(folders: Iterable[Path]) -> list[RunRow]:
 
 
 def _read_run_folder(folder: Path) -> RunRow:
-    path, summary = folder / SCENARIO_FILE, read_summary(folder)
-    exists = path.is_file()
-    lines = path.read_text("utf-8", "replace").splitlines(keepends=True) if exists else []
-    text = "".join(line for line in lines if not line.startswith("#"))
-    return describe_run(folder, summary, text, path.stat().st_mtime if exists else None)
+    started = path.stat().st_mtime if (path := folder / SCENARIO_FILE).is_file() else None
+    return describe_run(folder, read_summary(folder), read_scenario_text(folder), started)
+
+
+def read_scenario_text(folder: Path) -> str:
+    """Return a run's resolved scenario without its comments, or "" if the run has no folder."""
+    path = folder / SCENARIO_FILE
+    return re.sub(r"(?m)^#.*\n?", "", path.read_text("utf-8", "replace")) if os.path.isfile(path) else ""
 
 
 def describe_run(folder: Path, summary: dict[str, Any], text: str = "", started: float | None = None) -> RunRow:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from fedsim.analysis.results.preparation import Preparation
+from fedsim.analysis.results.methods import Preparation
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.system.files import atomic_write
 

@@ -86,15 +86,3 @@ def describe_rounds(curves: Iterable[Series]) -> str:
     if not ends:
         return "mean over rounds"
     return f"mean over rounds {min(first for first, _ in ends)} to {max(last for _, last in ends)}"
-
-
-def explain_estimates(summaries: Mapping[str, Iterable[Any]]) -> list[str]:
-    """Return one line for each reason why methods have no estimate, and for each assumption that may not hold."""
-    labels: dict[str, dict[str, None]] = {}
-    for label, runs in summaries.items():
-        for section in map(get_section, runs):
-            if "missing" in section:
-                labels.setdefault(f"not measured: {section['missing']}", {})[label] = None
-            elif any(word in str(section.get("assumes")) for word in ("treats", "noise")):
-                labels.setdefault(f"the estimate {section['assumes']}", {})[label] = None
-    return [text if len(names) == len(summaries) else f"{', '.join(names)}: {text}" for text, names in labels.items()]

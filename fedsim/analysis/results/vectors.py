@@ -1,14 +1,16 @@
-"""Read the communication graph of a gossip run and its clients' scores, and place the clients in the plane."""
+"""Read what a run recorded about each client: its scores, its cluster, and its neighbors in gossip."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import Any
 
 import numpy as np
-from sqlalchemy import func, select
+from sqlalchemy import ColumnElement, func, select
 
+from fedsim.metrics.client_scores import CLIENTS, PREFIX, ClientScores
 from fedsim.metrics.event_json import array_from_bytes
 from fedsim.metrics.measured.gossip import GRAPH_RECEIVERS as RECEIVERS
 from fedsim.metrics.measured.gossip import GRAPH_SENDERS as SENDERS
@@ -42,14 +44,7 @@ class ClientGraph:
 
 def read_client_graph(store: Store, run: str) -> ClientGraph | None:
     """Return a run's graph, or None if it recorded none."""
-    blobs = schema.blobs.c
-    with store.read_connection() as connection:
-        last = connection.execute(select(func.max(blobs.round)).where(blobs.run == run, blobs.name == SENDERS)).scalar()
-        if last is None:
-            return None
-        query = select(blobs.name, blobs.dtype, blobs.shape, blobs.data).where(blobs.run == run, blobs.round == last)
-        rows = connection.execute(query.where(blobs.name.in_([SENDERS, RECEIVERS, *SCORES]))).all()
-    vectors = {name: array_from_bytes(dtype, json.loads(shape), data) for name, dtype, shape, data in rows}
+    last, vectors = _read_latest(store, run, SENDERS, schema.blobs.c.name.in_([SENDERS, RECEIVERS, *SCORES]))
     name = next((name for name in SCORES if name in vectors), None)
     if name is None or RECEIVERS not in vectors:
         return None
@@ -61,7 +56,7 @@ def read_client_graph(store: Store, run: str) -> ClientGraph | None:
     edges = tuple(sorted({(int(min(pair)), int(max(pair))) for pair in zip(senders, receivers, strict=False)}))
     x, y = zip(*_place_clients(len(scores), edges), strict=True)
     finite = tuple(float(score) if np.isfinite(score) else None for score in scores)
-    return ClientGraph(int(last), SCORES[name], edges, x, y, finite)
+    return ClientGraph(last, SCORES[name], edges, x, y, finite)
 
 
 @lru_cache(maxsize=16)
@@ -74,3 +69,20 @@ def _place_clients(count: int, edges: Edges) -> list[list[float]]:
     has_shape = count > 2 and nx.is_connected(graph) and nx.density(graph) < 0.5
     positions = nx.kamada_kawai_layout(graph) if has_shape else nx.circular_layout(graph)
     return [np.round(positions[client], 4).tolist() for client in range(count)]
+
+
+def read_client_scores(store: Store, run: str) -> tuple[int, ClientScores] | None:
+    """Return the round and the scores of a run's latest per-client evaluation, or None if it has none."""
+    last, vectors = _read_latest(store, run, CLIENTS, schema.blobs.c.name.startswith(PREFIX, autoescape=True))
+    scores = ClientScores.from_named_arrays(vectors) if vectors else None
+    return None if scores is None else (last, scores)
+
+
+def _read_latest(store: Store, run: str, name: str, wanted: ColumnElement[bool]) -> tuple[int, dict[str, Any]]:
+    """Return the last round that has the vector `name`, and that round's `wanted` vectors."""
+    blobs = schema.blobs.c
+    with store.read_connection() as connection:
+        last = connection.execute(select(func.max(blobs.round)).where(blobs.run == run, blobs.name == name)).scalar()
+        query = select(blobs.name, blobs.dtype, blobs.shape, blobs.data).where(blobs.run == run, blobs.round == last)
+        rows = connection.execute(query.where(wanted)).all()
+    return last or 0, {name: array_from_bytes(dtype, json.loads(shape), data) for name, dtype, shape, data in rows}

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
-from fedsim.analysis.views.chart import MetricSubplot
+from fedsim.analysis.results.run_set import RecordedRun, RunSet
 from fedsim.metrics.registry import get_metric_or_placeholder
 
 MetricSeries = tuple[Rounds, Vector]
@@ -16,8 +16,15 @@ BYTES_UP = "bytes_up"
 TRAFFIC_METRICS = ("bytes_exchanged", BYTES_UP)
 """The metrics for the bytes that clients send. The first that a run reports is used; gossip runs report both."""
 TIME_AXIS, UPDATES_AXIS = "virtual_s", "client_updates"
-SIMILAR_BYTES_RATIO = 1.01
-"""If total bytes differ by at most this factor, a plot against bytes would only repeat the plot against rounds."""
+
+
+def get_metric_for_axis(axis: str) -> str:
+    """Return the recorded metric from which an x axis is computed, such as `cohort_size` for `client_updates`."""
+    return "cohort_size" if axis == UPDATES_AXIS else axis
+
+
+BUDGET_METRICS = (get_metric_for_axis(TIME_AXIS), get_metric_for_axis(UPDATES_AXIS))
+"""The stored metrics from which simulated time and the number of client updates are computed."""
 
 
 def replace_rounds_axis_with_metric(
@@ -29,11 +36,6 @@ def replace_rounds_axis_with_metric(
         return compute_confidence_band([])
     x_values = np.mean([np.interp(curve.rounds, rounds, values) for rounds, values in x_series], axis=0)
     return replace(curve, rounds=x_values)
-
-
-def get_metric_for_axis(axis: str) -> str:
-    """Return the recorded metric from which an x axis is computed, such as `cohort_size` for `client_updates`."""
-    return "cohort_size" if axis == UPDATES_AXIS else axis
 
 
 def convert_metric_to_x_coordinates(metric: str, series: MetricSeries) -> MetricSeries:
@@ -49,15 +51,17 @@ def convert_metric_to_x_coordinates(metric: str, series: MetricSeries) -> Metric
     return rounds, values
 
 
-def plot_against_bytes_sent(panel: MetricSubplot, sent: Mapping[str, Sequence[MetricSeries]]) -> MetricSubplot | None:
-    """Return a copy of a plot with total bytes sent on the x axis, or None if all strategies sent about as much.
+def measure_spending(runs: RunSet, run: RecordedRun, axes: Sequence[str], rounds: Rounds | Vector) -> Vector | None:
+    """Return the sum of what a run had spent on these axes by each round, or None if it reports none of them.
 
-    `sent` holds the bytes sent in each round, by strategy label and then for each seed.
+    The axis `bytes` stands for all traffic: between clients in gossip, and otherwise in both directions.
     """
-    curves = {
-        label: replace_rounds_axis_with_metric(curve, BYTES_UP, sent[label]) for label, curve in panel.curves.items()
-    }
-    last = [float(curve.rounds[-1]) if len(curve.rounds) else 0.0 for curve in curves.values()]
-    if len(last) < 2 or min(last) <= 0 or max(last) <= SIMILAR_BYTES_RATIO * min(last):
-        return None
-    return replace(panel, title=f"{panel.title} over bytes", curves=curves, x_axis=BYTES_UP)
+    if "round" in axes:
+        return rounds.astype(np.float64)
+    if "bytes" in axes:
+        exchanged = measure_spending(runs, run, ["bytes_exchanged"], rounds)
+        return measure_spending(runs, run, [BYTES_UP, "bytes_down"], rounds) if exchanged is None else exchanged
+    stored = runs.read_curves(map(get_metric_for_axis, axes))
+    curves = {axis: stored.get((run.row.run, get_metric_for_axis(axis))) for axis in axes}
+    totals = [np.interp(rounds, *convert_metric_to_x_coordinates(axis, c)) for axis, c in curves.items() if c]
+    return np.sum(totals, axis=0) if totals else None

@@ -6,29 +6,26 @@ evaluations are first placed on the run's own axis, and the seeds are then avera
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import nan
 
 import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, Vector, compute_confidence_band
+from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.paired_statistics import Paired
 from fedsim.analysis.results.x_axis import (
+    BYTES_UP,
     TIME_AXIS,
     UPDATES_AXIS,
     MetricSeries,
     convert_metric_to_x_coordinates,
     get_metric_for_axis,
+    replace_rounds_axis_with_metric,
 )
-from fedsim.analysis.views.chart import ForestPlot, MetricSubplot
-from fedsim.analysis.views.table import (
-    MEAN_HEADING,
-    TextTable,
-    format_difference_with_interval,
-    format_mean_with_interval,
-    format_number,
-)
+from fedsim.analysis.views.chart import Chart, MetricSubplot
+from fedsim.analysis.views.table import Table, build_paired_table
 from fedsim.metrics.registry import (
     describe_if_higher_or_lower_is_better,
     get_display_name,
@@ -36,12 +33,12 @@ from fedsim.metrics.registry import (
     higher_is_better,
 )
 
-BUDGET_METRICS = (get_metric_for_axis(TIME_AXIS), get_metric_for_axis(UPDATES_AXIS))
-"""The stored metrics from which simulated time and the number of client updates are computed."""
 CURVE_POINTS = 101
 """The number of positions at which a curve is drawn."""
 MAX_ROUNDS_RATIO = 2
 """If the runs' numbers of rounds differ by more than this factor, the x axis shows simulated time instead of rounds."""
+SIMILAR_BYTES_RATIO = 1.01
+"""If total bytes differ by at most this factor, a plot against bytes would only repeat the plot against rounds."""
 SeriesReader = Callable[[str, str], Mapping[int, MetricSeries]]
 AXIS_LABELS = {TIME_AXIS: "simulated seconds", UPDATES_AXIS: "client updates"}
 
@@ -88,16 +85,14 @@ class TrainingBudgetCurves:
             *get_metric_bounds(self.metric)
         )
 
-    def tabulate_at_equal_budget(self, baseline: str) -> TextTable:
+    def tabulate_at_equal_budget(self, baseline: str) -> Table:
         """Return a table of each strategy's metric at equal simulated time, or after equally many client updates."""
         budget = self.max_budget_reached_by_all_runs
         name, direction = get_display_name(self.metric), describe_if_higher_or_lower_is_better(self.metric)
         title = f"{name} after {budget:,.6g} {AXIS_LABELS[self.axis]} (interpolated{direction})"
-        return self._build_comparison_table(
-            title, baseline, lambda spent, values: float(np.interp(budget, spent, values))
-        )
+        return self._tabulate(title, baseline, lambda spent, values: float(np.interp(budget, spent, values)))
 
-    def tabulate_cost_to_target(self, baseline: str, target: float) -> TextTable:
+    def tabulate_cost_to_target(self, baseline: str, target: float) -> Table:
         """Return a table of the simulated time, or client updates, that each strategy needed to reach `target`."""
         higher = higher_is_better(self.metric)
 
@@ -106,23 +101,15 @@ class TrainingBudgetCurves:
             return float(reached[0]) if len(reached) else nan
 
         goal = f"{get_display_name(self.metric)} is {'at least' if higher else 'at most'} {target:.10g}"
-        return self._build_comparison_table(
+        return self._tabulate(
             f"{AXIS_LABELS[self.axis]} until {goal} (over the seeds that reach it)", baseline, find_cost
         )
 
-    def _build_comparison_table(
-        self, title: str, baseline: str, measure: Callable[[Vector, Vector], float]
-    ) -> TextTable:
+    def _tabulate(self, title: str, baseline: str, measure: Callable[[Vector, Vector], float]) -> Table:
         seeds = sorted({seed for runs in self.runs.values() for seed in runs})
         values = {label: {seed: measure(*runs[seed]) for seed in sorted(runs)} for label, runs in self.runs.items()}
-        paired, rows = Paired(values, baseline), []
-        for label, mean in paired.intervals.items():
-            cells = ("baseline", "")
-            if label != baseline:
-                difference = format_difference_with_interval(paired.differences[label])
-                cells = (difference, format_number(paired.p_holm[label], ".2g"))
-            rows.append((label, format_mean_with_interval(mean), f"{mean.count}/{len(seeds)}", *cells))
-        return TextTable(title, ("", MEAN_HEADING, "seeds", f"difference to {baseline}", "p (Holm)"), tuple(rows))
+        shown = ("seeds", "difference", "p (Holm)")
+        return build_paired_table(title, Paired(values, baseline), {}, shown, seeds=len(seeds))
 
 
 def build_budget_curves(metric: str, labels: list[str], read: SeriesReader) -> list[TrainingBudgetCurves]:
@@ -155,12 +142,12 @@ def build_budget_curves(metric: str, labels: list[str], read: SeriesReader) -> l
 
 
 def add_time_and_update_count_plots(
-    panels: list[MetricSubplot | ForestPlot],
+    panels: list[Chart],
     budgets: list[TrainingBudgetCurves],
     read: SeriesReader,
     labels: list[str],
     band: str = "ci",
-) -> list[MetricSubplot | ForestPlot]:
+) -> list[Chart]:
     """Extend a figure of metrics by round with plots against simulated time and the number of client updates.
 
     Strategies may run for very different numbers of rounds, as with different FedBuff buffer sizes. Rounds are then a
@@ -170,7 +157,7 @@ def add_time_and_update_count_plots(
         return panels
     main = budgets[0].metric
     target = next((panel.target for panel in panels if isinstance(panel, MetricSubplot) and panel.metric == main), None)
-    added: list[MetricSubplot | ForestPlot] = [curves.build_mean_curves_plot(target, band) for curves in budgets]
+    added: list[Chart] = [curves.build_mean_curves_plot(target, band) for curves in budgets]
     lengths = [rounds[-1] for label in labels for rounds, _ in read(main, label).values()]
     if max(lengths) <= MAX_ROUNDS_RATIO * min(lengths):
         return panels + added
@@ -183,3 +170,28 @@ def add_time_and_update_count_plots(
                 for curves in build_budget_curves(panel.metric, labels, read)[:1]
             ]
     return added
+
+
+def plot_against_bytes_sent(panel: MetricSubplot, sent: Mapping[str, Sequence[MetricSeries]]) -> MetricSubplot | None:
+    """Return a copy of a plot with total bytes sent on the x axis, or None if all strategies sent about as much.
+
+    `sent` holds the bytes sent in each round, by strategy label and then for each seed.
+    """
+    curves = {
+        label: replace_rounds_axis_with_metric(curve, BYTES_UP, sent[label]) for label, curve in panel.curves.items()
+    }
+    last = [float(curve.rounds[-1]) if len(curve.rounds) else 0.0 for curve in curves.values()]
+    if len(last) < 2 or min(last) <= 0 or max(last) <= SIMILAR_BYTES_RATIO * min(last):
+        return None
+    return replace(panel, title=f"{panel.title} over bytes", curves=curves, x_axis=BYTES_UP)
+
+
+def list_budget_tables(results: Results, metric: str, target: float | None = None) -> Iterator[Table]:
+    """Yield the metric after equal time and equally many updates, and the time and updates needed for a target."""
+    names = results.titles
+    baseline = names[results.baseline or next(iter(names))]
+    for curves in build_budget_curves(metric, [*names], results.read_budget_curves):
+        named = replace(curves, runs={names[label]: runs for label, runs in curves.runs.items()})
+        yield named.tabulate_at_equal_budget(baseline)
+        if target is not None:
+            yield named.tabulate_cost_to_target(baseline, target)

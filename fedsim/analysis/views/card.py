@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 from math import nan
+from operator import itemgetter
 
 from fedsim.analysis.cards.records import RunRecord
-from fedsim.analysis.comparison import Comparison, name_difference
-from fedsim.analysis.paper_table import escape_latex, fit_tabular_to_line
+from fedsim.analysis.comparison import Comparison
+from fedsim.analysis.results.digits import format_number
+from fedsim.analysis.results.facts import list_caveats
 from fedsim.analysis.results.paired_statistics import (
     Paired,
     RoundsToTarget,
@@ -18,10 +21,11 @@ from fedsim.analysis.results.paired_statistics import (
 )
 from fedsim.analysis.run_result import NOT_RUN, SUCCESS_STATUSES
 from fedsim.analysis.views.table import (
-    TextTable,
+    Table,
+    add_columns,
+    build_paired_table,
     format_difference_with_interval,
     format_mean_with_interval,
-    format_number,
 )
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import get_display_name, get_metric_or_placeholder
@@ -55,55 +59,40 @@ def read_rounds_to_target(comparison: Comparison, label: str, other: str | None 
     return [rounds for seed, rounds in by_seed if seed not in absent]
 
 
-def build_summary_table(card: Card, setting: str, comparison: Comparison, records: Sequence[RunRecord]) -> TextTable:
+def build_summary_table(card: Card, setting: str, comparison: Comparison, records: Sequence[RunRecord]) -> Table:
     """Return the table of one setting, whose title names the winner if there is one."""
     main, *others = card.shown_columns
     at = None if card.columns else card.claims[0].at
     paired = _pair(comparison, main, at)
-    rows = []
-    for label in comparison.labels:
-        own = [run for run in records if (run.setting, run.entry, run.trial) == (setting, label, None)]
-        difference = paired.differences.get(label)
-        rows.append(
-            (
-                _name_row(card, label),
-                format_mean_with_interval(paired.intervals[label]),
-                "baseline" if difference is None else format_difference_with_interval(difference),
-                *(_format_cell(comparison, column, label, own) for column in others),
-                _count_runs(comparison, label),
-            )
-        )
-    first = _name_column(card, main) + ("" if at is None else f" (round: {at})")
-    header = (
-        "",
-        first,
-        name_difference(comparison),
-        *(_name_column(card, name) for name in others),
-        "seeds",
-    )
     title = f"{setting or 'Results'} (mean ± 95 %): {_name_winner(card, comparison, paired)}"
-    return TextTable(title, header, tuple(rows))
+    table = build_paired_table(title, paired, _name_rows(card, comparison), ["difference"])
+    first = _name_column(card, main) + ("" if at is None else f" (round: {at})")
+    compared = [run for run in records if (run.setting, run.trial) == (setting, None)]
+    columns = {
+        _name_column(card, name): [_format_cell(comparison, name, label, compared) for label in comparison.labels]
+        for name in others
+    }
+    columns["seeds"] = [_count_runs(comparison, label) for label in comparison.labels]
+    notes = list_caveats({"": comparison._results}, *card.shown_columns)
+    return add_columns(replace(table, header=("", first, table.header[2]), notes=notes), columns)
 
 
-def build_difference_tables(card: Card, comparisons: dict[str, Comparison]) -> Iterator[TextTable]:
+def build_difference_tables(card: Card, comparisons: dict[str, Comparison]) -> Iterator[Table]:
     """Yield the paired differences of the columns for which the main table has only a mean and its interval."""
-    baseline = next(iter(comparisons.values())).baseline
+    first = next(iter(comparisons.values()))
+    names = _name_rows(card, first)
+    baseline = names.pop(first.baseline)
     for metric in card.columns[1:]:
         if metric not in card.metrics or metric.startswith(("probe_", SAMPLING_VARIANCE)):
             continue
-        columns = {}
+        columns = {"": [*names.values()]}
         for setting, comparison in comparisons.items():
-            differences = _pair(comparison, metric).differences
-            if any(difference.count for difference in differences.values()):
-                columns[setting or "difference"] = differences
-        rows = tuple(
-            (_name_row(card, label), *(format_difference_with_interval(column[label]) for column in columns.values()))
-            for label in next(iter(columns.values()), ())
-        )
-        if rows:
-            yield TextTable(
-                f"{_name_column(card, metric)}: difference to {baseline} {name_level(card)}", ("", *columns), rows
-            )
+            differences = _pair(comparison, metric).differences.values()
+            if any(difference.count for difference in differences):
+                columns[setting or "difference"] = [*map(format_difference_with_interval, differences)]
+        if len(columns) > 1:
+            title = f"{_name_column(card, metric)}: difference to {baseline} {name_level(card)}"
+            yield Table.from_columns(title, columns)
 
 
 def name_level(card: Card) -> str:
@@ -112,12 +101,11 @@ def name_level(card: Card) -> str:
 
 
 def _pair(comparison: Comparison, metric: str, at: RoundSelector = None) -> Paired:
-    values = {label: dict(enumerate(read_values(comparison, metric, label, at))) for label in comparison.labels}
-    return Paired(values, comparison.baseline, level=comparison.difference_level)
+    return comparison._pair(partial(read_values, comparison, metric, at=at))
 
 
-def _name_row(card: Card, label: str) -> str:
-    return f"{label} (oracle)" if label in card.oracles else label
+def _name_rows(card: Card, comparison: Comparison) -> dict[str, str]:
+    return {label: m.name + " (oracle)" * (label in card.oracles) for label, m in comparison._results.methods.items()}
 
 
 def _name_column(card: Card, column: str) -> str:
@@ -127,6 +115,7 @@ def _name_column(card: Card, column: str) -> str:
 
 
 def _format_cell(comparison: Comparison, column: str, label: str, records: Sequence[RunRecord]) -> str:
+    records = [record for record in records if record.entry == label]
     if column == ROUNDS_TO_TARGET:
         rounds = read_rounds_to_target(comparison, label)
         return str(compute_median_rounds_to_target(rounds)) if rounds else "–"
@@ -149,38 +138,21 @@ def _name_winner(card: Card, comparison: Comparison, paired: Paired) -> str:
     """Name the entry that finished every seed, and whose paired interval beats each rival that has a value."""
     if any(run.outcome.status == NOT_RUN for run in comparison.entries):
         return "incomplete"
-    worse = {"higher": "below", "lower": "above", None: None}[get_metric_or_placeholder(card.shown_columns[0]).better]
-    counts = {label: interval.count for label, interval in paired.intervals.items() if label not in card.oracles}
-    rivals = {label: paired.values[label] for label, count in counts.items() if count}
-    for label in rivals:
-        differences = Paired(rivals, label, level=paired.level).differences
-        sides = {difference.sign_if_significant for difference in differences.values()}
-        if sides == {worse} and counts[label] == len(comparison.seeds):
-            return f"{label} wins"
-    return "no clear winner"
+    winner = paired.find_winner(get_metric_or_placeholder(card.shown_columns[0]).better, without=card.oracles)
+    if winner is None or paired.intervals[winner].count < len(comparison.seeds):
+        return "no clear winner"
+    return f"{comparison._results.methods[winner].name} wins"
 
 
-def format_as_latex(tables: Sequence[TextTable]) -> str:
-    """Return summary tables as the blocks of a `tabular`. Columns that would not fit a page get further ones."""
+def stack_for_paper(tables: Sequence[Table]) -> list[Table]:
+    """Return summary tables as the blocks of one table. Columns that would not fit a page get further ones."""
     if not tables:
-        return ""
+        return []
     *values, seeds = range(1, len(tables[0].header))
     first = len(values) if len(values) <= 3 else 2
-    parts = [[*values[:first], seeds], *(values[start : start + 6] for start in range(first, len(values), 6))]
-    return "\\par\\medskip\n".join("\\noindent\n" + _format_tabular(tables, columns) for columns in parts)
-
-
-def _format_tabular(tables: Sequence[TextTable], columns: Sequence[int]) -> str:
-    def escape(text: str) -> str:
-        return r"$\pm$".join(escape_latex(part) for part in text.split("±"))
-
-    def format_row(cells: Sequence[str]) -> str:
-        values = (re.sub(r"(?<!\w)-(?=\d)", "$-$", escape(cells[column])) for column in columns)
-        # After a line break, LaTeX would take a leading [ or * for an option.
-        return "{}" * cells[0].startswith(("[", "*")) + " & ".join([escape(cells[0]), *values]) + r" \\"
-
-    lines = [rf"\begin{{tabular}}{{l{'r' * len(columns)}}}", r"\toprule", format_row(tables[0].header)]
-    for table in tables:
-        lines += [r"\midrule", rf"\multicolumn{{{1 + len(columns)}}}{{l}}{{\emph{{{escape(table.title)}}}}} \\"]
-        lines += map(format_row, table.rows)
-    return fit_tabular_to_line([*lines, r"\bottomrule", r"\end{tabular}"])
+    stacked = []
+    for columns in ([*values[:first], seeds], *(values[start : start + 6] for start in range(first, len(values), 6))):
+        pick = itemgetter(0, *columns)
+        rows = tuple(row for table in tables for row in ((table.title,), *map(pick, table.rows)))
+        stacked.append(Table("", pick(tables[0].header), rows))
+    return stacked

@@ -14,10 +14,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedsim.analysis.pictures.canvas import create_figure, render_png
+from fedsim.analysis.render.palette import get_line_style
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, describe_bands
-from fedsim.analysis.results.methods import COLORS as COLORS
-from fedsim.analysis.results.methods import DASHES as DASHES
-from fedsim.analysis.results.methods import get_line_style
+from fedsim.analysis.results.methods import Method
 from fedsim.analysis.results.paired_statistics import PairedDifference
 from fedsim.metrics.registry import format_unit, get_display_name, get_metric_definition, get_metric_or_placeholder
 from fedsim.system.plot_style import AXIS_COLOR, STYLE, label_log_axis_with_plain_numbers
@@ -100,12 +99,15 @@ class ForestPlot:
     rows: Mapping[str, PairedDifference]
 
 
-def list_curve_labels(panels: Sequence[MetricSubplot | ForestPlot]) -> list[str]:
+Chart = MetricSubplot | ForestPlot
+
+
+def list_curve_labels(panels: Sequence[Chart]) -> list[str]:
     """Return the distinct curve labels of all subplots, in order."""
     return list(dict.fromkeys(label for panel in panels if isinstance(panel, MetricSubplot) for label in panel.curves))
 
 
-def collect_styles(panels: Sequence[MetricSubplot | ForestPlot]) -> dict[str, int]:
+def collect_styles(panels: Sequence[Chart]) -> dict[str, int]:
     """Return the style of each legend entry. Labels without a style of their own get the first free ones."""
     given = {label: k for panel in panels if isinstance(panel, MetricSubplot) for label, k in panel.styles.items()}
     labels = list_curve_labels(panels)
@@ -113,7 +115,7 @@ def collect_styles(panels: Sequence[MetricSubplot | ForestPlot]) -> dict[str, in
     return {label: given[label] if label in given else next(free) for label in labels}
 
 
-def describe_panel_bands(panels: Sequence[MetricSubplot | ForestPlot], width: int | None = None) -> str:
+def describe_panel_bands(panels: Sequence[Chart], width: int | None = None) -> str:
     """Return the caption that says what a figure averages, and names its bands, in lines of `width` characters."""
     subplots = [panel for panel in panels if isinstance(panel, MetricSubplot)]
     bands = describe_bands(curve for panel in subplots for curve in panel.curves.values())
@@ -123,11 +125,11 @@ def describe_panel_bands(panels: Sequence[MetricSubplot | ForestPlot], width: in
     return caption if width is None or len(caption) <= width else ";\n".join(fill(part, width) for part in parts)
 
 
-def name_methods(
-    panels: Sequence[MetricSubplot | ForestPlot], names: Mapping[str, str], styles: Mapping[str, int]
-) -> list[MetricSubplot | ForestPlot]:
-    """Return the subplots with the methods' `names` in place of their labels. `styles` are given by name."""
-    renamed: list[MetricSubplot | ForestPlot] = []
+def name_methods(panels: Sequence[Chart], methods: Mapping[str, Method]) -> list[Chart]:
+    """Return the subplots with the methods' names and styles in place of their labels."""
+    names = {label: method.name for label, method in methods.items()}
+    styles = {method.name: method.style for method in methods.values()}
+    renamed: list[Chart] = []
     for panel in panels:
         if isinstance(panel, MetricSubplot):
             curves = {names.get(label, label): curve for label, curve in panel.curves.items()}
@@ -139,7 +141,7 @@ def name_methods(
     return renamed
 
 
-def share_axes(drawn: Sequence[tuple[Axes, MetricSubplot | ForestPlot]]) -> None:
+def share_axes(drawn: Sequence[tuple[Axes, Chart]]) -> None:
     """Give the subplots that show one metric on one dataset the same axes."""
     by_metric: dict[object, list[Axes]] = {}
     for axes, panel in drawn:
@@ -153,7 +155,7 @@ def share_axes(drawn: Sequence[tuple[Axes, MetricSubplot | ForestPlot]]) -> None
         first.set(xlim=(x.min(), x.max()), ylim=(y.min(), y.max()))
 
 
-def render_panels_png(title: str, panels: Sequence[MetricSubplot | ForestPlot]) -> bytes:
+def render_panels_png(title: str, panels: Sequence[Chart]) -> bytes:
     """Draw a grid of subplots with a title and a shared legend, and return it as PNG bytes."""
     from matplotlib import rc_context
 
@@ -163,7 +165,7 @@ def render_panels_png(title: str, panels: Sequence[MetricSubplot | ForestPlot]) 
         return render_png(figure, {"Title": title})
 
 
-def draw_panel_grid(figure: Figure, title: str, panels: Sequence[MetricSubplot | ForestPlot]) -> None:
+def draw_panel_grid(figure: Figure, title: str, panels: Sequence[Chart]) -> None:
     """Draw a grid of subplots with a shared legend into an empty matplotlib figure, and resize the figure to fit."""
     from matplotlib import rc_context
     from matplotlib.lines import Line2D

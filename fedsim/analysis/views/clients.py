@@ -1,58 +1,30 @@
-"""Plots of per-client scores: their distribution, and the scores by participation probability and by absence length."""
+"""Views of how clients differ: in their scores, their epsilon and the staleness of their updates."""
 
 from __future__ import annotations
 
-import json
-import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
-from sqlalchemy import func, select
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
+from fedsim.analysis.results.grouped import Results, Summaries
+from fedsim.analysis.results.vectors import read_client_scores
 from fedsim.analysis.views.chart import MetricSubplot
-from fedsim.metrics.client_scores import (
-    CLIENTS,
-    ON_TRAINING_EXAMPLES,
-    PREFIX,
-    ClientScores,
-    average_scores_by_rounds_absent,
-)
-from fedsim.metrics.event_json import array_from_bytes
-from fedsim.metrics.registry import get_metric_bounds
-from fedsim.store import schema
+from fedsim.analysis.views.table import Table
+from fedsim.metrics.client_scores import ClientScores, average_scores_by_rounds_absent
+from fedsim.metrics.registry import get_metric_bounds, get_metric_or_placeholder
+from fedsim.metrics.tenths import AXIS, TENTHS, collect_tenths
+from fedsim.privacy.description import describe_guarantee
 from fedsim.store.database import Store
 
 MODEL_LABELS = {"client": "global model", "personal": "personal model", "last_seen": "model as last seen"}
 """The legend label of each model that a client can be evaluated with."""
 _DECILES = 10
-_PER_CLIENT_METRIC = re.compile(r"(client|cluster_client|personal|last_seen)_")
 
 CurvePoints = tuple[Rounds, Vector, Vector]
 """One run's curve as three arrays: an integer id for each point, by which seeds are matched, and the x and y values."""
-
-
-def note_training_examples(metric: str, summaries: Iterable[Mapping[str, Any]]) -> str:
-    """Return a suffix for the title of a per-client metric if a run measured it on training examples, or else ""."""
-    on_training = any((summary.get("judged") or {}).get("on") == ON_TRAINING_EXAMPLES for summary in summaries)
-    is_per_client = _PER_CLIENT_METRIC.match(metric) and metric != "client_updates"
-    return ", on training examples" if on_training and is_per_client else ""
-
-
-def read_client_scores(store: Store, run: str) -> tuple[int, ClientScores] | None:
-    """Return the round and the scores of a run's latest per-client evaluation, or None if it has none."""
-    blobs = schema.blobs.c
-    with store.read_connection() as connection:
-        last = connection.execute(select(func.max(blobs.round)).where(blobs.run == run, blobs.name == CLIENTS)).scalar()
-        if last is None:
-            return None
-        query = select(blobs.name, blobs.dtype, blobs.shape, blobs.data).where(blobs.run == run, blobs.round == last)
-        rows = connection.execute(query.where(blobs.name.startswith(PREFIX, autoescape=True))).all()
-    vectors = {name: array_from_bytes(dtype, json.loads(shape), data) for name, dtype, shape, data in rows}
-    scores = ClientScores.from_named_arrays(vectors)
-    return None if scores is None else (int(last), scores)
 
 
 def _compute_score_percentiles(scores: ClientScores, kind: str) -> CurvePoints | None:
@@ -129,15 +101,82 @@ def build_client_score_plots(runs: Mapping[str, Sequence[ClientScores]], band: s
     if len(runs) == 1 and curves:
         ((seeds, _),) = curves.values()
         curves = {MODEL_LABELS[kind]: (seeds, kind) for kind in seeds[0].values}
-    name, panels = f"client_{metric}_mean", []
+    panels = []
     for view in CLIENT_SCORE_PLOTS:
-        bands = {}
-        for label, (seeds, kind) in curves.items():
-            if points := [*filter(None, (view.compute(scores, kind) for scores in seeds if kind in scores.values))]:
-                bands[label] = _average_curves_over_seeds(points, band).clip_to_range(*get_metric_bounds(name))
-        if bands:
-            panels.append(MetricSubplot(f"{str(metric).replace('_', ' ')} {view.title}", bands, name, x_axis=view.axis))
+        points = {
+            label: [view.compute(scores, kind) for scores in seeds if kind in scores.values]
+            for label, (seeds, kind) in curves.items()
+        }
+        panels += _plot(
+            f"{str(metric).replace('_', ' ')} {view.title}", f"client_{metric}_mean", view.axis, points, band
+        )
     return panels
+
+
+def build_client_panels(results: Results, band: str) -> list[MetricSubplot]:
+    """Return all plots of this module for which the runs have values."""
+    panels = build_staleness_panels(results.summaries, band) + build_client_score_plots(
+        results.read_client_scores(), band
+    )
+    for name, by_label in _collect_tenths(results.summaries).items():
+        points = {label: [_as_points(range(1, TENTHS + 1), row) for row in seeds] for label, seeds in by_label.items()}
+        panels += _plot(get_metric_or_placeholder(name).display_name, name, AXIS, points, band)
+    points = {}
+    for label, runs in results.summaries.items():
+        seeds = [groups for run in runs if (groups := run.get("privacy", {}).get("by_probability"))]
+        if seeds and len(set(seeds[0]["p"])) > 1 and len({len(groups["p"]) for groups in seeds}) == 1:
+            points[label] = [_as_points(groups["p"], groups["epsilon"]) for groups in seeds]
+    axis = "participation probability, or share of rounds"
+    return panels + _plot("epsilon against p_i", "dp_epsilon", axis, points, band)
+
+
+def build_client_tables(results: Results) -> Iterator[Table]:
+    """Yield what each epsilon means, and the final metrics by tenth of p_i as means over the seeds."""
+    summaries = {results.titles[label]: runs for label, runs in results.summaries.items()}
+    rows = []
+    for method, runs in summaries.items():
+        guarantees = {tuple(describe_guarantee(run["privacy"]).items()): None for run in runs if "privacy" in run}
+        rows += [(method, name, text) for guarantee in guarantees for name, text in guarantee]
+    if rows:
+        yield Table("What epsilon means", ("", "", ""), tuple(rows))
+    for name, methods in _collect_tenths(summaries).items():
+        means = ((method, *(f"{mean:.3g}" for mean in np.mean(seeds, axis=0))) for method, seeds in methods.items())
+        title = f"{get_metric_or_placeholder(name).display_name} (1 takes part least)"
+        yield Table(title, ("", *map(str, range(1, TENTHS + 1))), tuple(means))
+
+
+def build_staleness_panels(summaries: Summaries, band: str = "ci") -> list[MetricSubplot]:
+    """Plot the cumulative distribution of the staleness of client updates, for each asynchronous strategy."""
+    points = {}
+    for label, runs in summaries.items():
+        seeds = [run["staleness"]["percentiles"] for run in runs if "staleness" in run]
+        steps = np.unique(seeds)
+        points[label] = [_as_points(steps, np.searchsorted(own[1:], steps, side="right") / 100) for own in seeds]
+    return _plot("share of updates with at most this staleness", "share", "staleness", points, band)
+
+
+def _collect_tenths(runs: Summaries) -> dict[str, dict[str, list[list[float]]]]:
+    metrics: dict[str, dict[str, list[list[float]]]] = {}
+    for label, summaries in runs.items():
+        for summary in summaries:
+            for name, values in collect_tenths(summary.get("final") or {}).items():
+                metrics.setdefault(name, {}).setdefault(label, []).append(values)
+    return metrics
+
+
+def _as_points(x: Any, y: Any) -> CurvePoints:
+    return np.arange(len(x)), np.array(x, np.float64), np.array(y, np.float64)
+
+
+def _plot(
+    title: str, metric: str, axis: str, points: Mapping[str, Iterable[CurvePoints | None]], band: str
+) -> list[MetricSubplot]:
+    bounds = (0, 1) if metric == "share" else get_metric_bounds(metric)
+    seeds = {label: [*filter(None, own)] for label, own in points.items()}
+    curves = {
+        label: _average_curves_over_seeds(own, band).clip_to_range(*bounds) for label, own in seeds.items() if own
+    }
+    return [MetricSubplot(title, curves, metric, x_axis=axis)] if curves else []
 
 
 def _average_curves_over_seeds(points: Sequence[CurvePoints], band: str) -> ConfidenceBand:
@@ -149,7 +188,8 @@ def _average_curves_over_seeds(points: Sequence[CurvePoints], band: str) -> Conf
     x, y = np.full((2, len(points), len(keys)), np.nan)
     for seed, (key, x_values, y_values) in enumerate(points):
         x[seed, keys.searchsorted(key)], y[seed, keys.searchsorted(key)] = x_values, y_values
-    return replace(compute_confidence_band([(keys, row) for row in y], kind=band), rounds=np.nanmean(x, axis=0))
+    curve = compute_confidence_band([(keys, row) for row in y], kind=band)
+    return replace(curve, rounds=np.nanmean(x, axis=0)[keys.searchsorted(curve.rounds)])
 
 
 def build_client_score_plot_data(store: Store, run: str) -> dict[str, object]:

@@ -26,6 +26,7 @@ from fedsim.analysis.results.run_set import (
     format_key_value,
     is_fraction,
     list_axes,
+    note_training_examples,
     pick_run_per_seed,
     shorten_key,
 )
@@ -34,7 +35,6 @@ from fedsim.analysis.results.variance import AVERAGED, is_estimate
 from fedsim.analysis.results.x_axis import get_metric_for_axis, replace_rounds_axis_with_metric
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.chart import AxisOptions, MetricSubplot, needs_log_x_axis, render_panels_png
-from fedsim.analysis.views.clients import note_training_examples
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import get_metric_bounds
 from fedsim.metrics.validity import is_global_model_untrained
@@ -216,7 +216,7 @@ class MetricCurvesFigure:
             )
             setting = ", ".join(format_key_value(key, text) for key, text in pairs)
             shown = [run for runs in by_label.values() for run in runs]
-            note = note_training_examples(metric, ({"judged": run.client_evaluation} for run in shown))
+            note = note_training_examples(metric, shown)
             setting += note if setting else ""
             if curves:
                 dataset = frozenset((key, run.settings.get(key, "")) for run in shown for key in _DATASET_KEYS)

@@ -1,49 +1,22 @@
-"""Write a main table as LaTeX, Markdown, CSV, terminal text, JSON for the dashboard, or a DataFrame."""
+"""The table of `fedsim table`: rounded as a `Table`, and unrounded as a DataFrame."""
 
 from __future__ import annotations
 
-import csv
-import io
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import asdict, dataclass
-from itertools import groupby
+from collections.abc import Iterator, Sequence
 from math import isfinite
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.paper_table import escape_latex, escape_markdown, fit_tabular_to_line, format_choices_as_markdown
-from fedsim.analysis.results.digits import Digits
+from fedsim.analysis.results.digits import Digits, choose_digits
 from fedsim.analysis.results.main_table import WORSE, Cell, Column, MainTable
 from fedsim.analysis.results.measures import UNREACHED
 from fedsim.analysis.results.run_set import METHOD, format_key_value, shorten_key
-from fedsim.analysis.views.table import TextTable, choose_digits
-from fedsim.core import ScenarioError
-from fedsim.metrics.csv_escaping import escape_spreadsheet_formula
-from fedsim.system.terminal import escape_control_characters
+from fedsim.analysis.views.table import CellText, Table
+from fedsim.analysis.views.tuning import build_choices_table
 
 if TYPE_CHECKING:
     import pandas as pd
 
 RANK_TITLE = "Mean rank"
-
-
-@dataclass(frozen=True)
-class CellText:
-    """The parts of a cell that every format shows, as in `85.3 ± 1.2* (1/3 diverged)`."""
-
-    mean: str = ""
-    spread: str = ""
-    mark: str = ""
-    note: str = ""
-    bold: bool = False
-
-    def join(self, escape: Callable[[str], str] = str, bold: str = "{}") -> str:
-        """Return the cell as one line, with `bold` as the format of the best mean."""
-        if not self.mean:
-            return escape(self.note)
-        mean = (bold if self.bold else "{}").format(escape(self.mean))
-        spread = f" ± {self.spread}" if self.spread else ""
-        return f"{mean}{spread}{escape(self.mark)}" + (f" ({escape(self.note)})" if self.note else "")
 
 
 def _choose_digits(table: MainTable, column: Column, mean: float) -> Digits:
@@ -83,126 +56,30 @@ def _format_cell(table: MainTable, column: Column, cell: Cell) -> CellText:
     )
 
 
-def _format_cells(table: MainTable) -> list[list[CellText]]:
-    rows = [
-        [_format_cell(table, column, cell) for column, cell in zip(table.columns, row, strict=True)]
-        for row in table.cells
-    ]
-    for row, rank in zip(rows, table.mean_ranks if table.options.rank else (), strict=False):
-        row.insert(table.rank_position, CellText(f"{rank:.2f}") if isfinite(rank) else CellText(note="–"))
-    return rows
-
-
-def _list_row_titles(table: MainTable) -> list[str]:
-    return ["Method" if key == METHOD else shorten_key(key) for key in table.row_keys]
-
-
-def _list_column_headings(table: MainTable) -> list[tuple[str, ...]]:
-    """Return each column's headings from the outermost to the innermost."""
+def tabulate(table: MainTable) -> Table:
+    """Round the statistics, and name the rows and columns."""
     names_measure = len(table.measures) > 1 or not table.column_keys
-    headings = []
-    for column in table.columns:
-        settings = [format_key_value(key, value) for key, value in zip(table.column_keys, column.place, strict=True)]
-        title = column.measure.title + " (%)" * (column.scale == 100)
-        headings.append((*settings, title) if names_measure else tuple(settings))
+    columns: list[tuple[list[str], Sequence[str | CellText]]] = []
+    for index, column in enumerate(table.columns):
+        headings = [*map(format_key_value, table.column_keys, column.place)]
+        headings += [column.measure.title + " (%)" * (column.scale == 100)] * names_measure
+        columns.append((headings, [_format_cell(table, column, row[index]) for row in table.cells]))
+    blank = [""] * (len(headings) - 1)
     if table.options.rank:
-        headings.insert(table.rank_position, (*[""] * (len(headings[0]) - 1), RANK_TITLE))
-    return headings
-
-
-def _list_header_rows(table: MainTable) -> Iterator[list[tuple[str, int]]]:
-    """Yield each row of the header as (heading, number of columns) pairs."""
-    headings = _list_column_headings(table)
-    for depth in range(1, len(headings[0]) + 1):
-        yield [(prefix[-1], len([*same])) for prefix, same in groupby(heading[:depth] for heading in headings)]
-
-
-def _list_flat_header(table: MainTable) -> list[str]:
-    return [*_list_row_titles(table), *(", ".join(filter(None, parts)) for parts in _list_column_headings(table))]
-
-
-def format_as_text(table: MainTable) -> str:
-    """Return the table for a terminal, with the best means in square brackets."""
-    rows = [
-        (*place, *(cell.join(bold="[{}]") for cell in cells))
-        for place, cells in zip(table.rows, _format_cells(table), strict=True)
-    ]
-    header, *body = (tuple(" ".join(text.split()) for text in row) for row in (_list_flat_header(table), *rows))
-    notes = [note.replace("Bold:", "[ ]:") for note in table.notes[1:]]
-    lines = [TextTable(table.notes[0], header, tuple(body)).as_text(), *notes]
-    lines += [] if table.prepared.table is None else ["", table.prepared.table.as_text()]
-    return escape_control_characters("\n".join(lines) + "\n")
-
-
-def format_as_markdown(table: MainTable) -> str:
-    """Return the table in Markdown, followed by its caption."""
-    rule = ["---"] * len(table.row_keys) + ["---:"] * len(_list_column_headings(table))
-    rows = [
-        [*map(escape_markdown, place), *(cell.join(escape_markdown, "**{}**") for cell in cells)]
-        for place, cells in zip(table.rows, _format_cells(table), strict=True)
-    ]
-    lines = [f"| {' | '.join(cells)} |" for cells in (map(escape_markdown, _list_flat_header(table)), rule, *rows)]
-    return (
-        "\n".join([*lines, "", escape_markdown(" ".join(table.notes)), *format_choices_as_markdown(table.prepared)])
-        + "\n"
+        ranks = [CellText(f"{rank:.2f}") if isfinite(rank) else CellText(note="–") for rank in table.mean_ranks]
+        columns.insert(table.rank_position, ([*blank, RANK_TITLE], ranks))
+    for index, key in enumerate(table.row_keys):
+        title = "Method" if key == METHOD else shorten_key(key)
+        columns.insert(index, ([*blank, title], [row[index] for row in table.rows]))
+    return Table(
+        title=table.notes[0],
+        header=tuple(headings[-1] for headings, _ in columns),
+        rows=tuple(zip(*(cells for _, cells in columns), strict=True)),
+        notes=tuple(table.notes[1:]),
+        stub=len(table.row_keys),
+        outer=tuple(tuple(headings[:-1]) for headings, _ in columns),
+        appendix=build_choices_table(table.settings),
     )
-
-
-def _format_latex_number(text: str) -> str:
-    digits, _, power = text.replace(">", "{>}").partition("e")
-    return rf"{digits}{{\cdot}}10^{{{int(power)}}}" if power else digits
-
-
-def _format_latex_mark(mark: str) -> str:
-    symbols = mark.replace("†", r"\dagger").replace(WORSE, r"{\scriptscriptstyle\bigtriangledown}")
-    return f"$^{{{symbols}}}$"
-
-
-def _format_latex_cell(cell: CellText, widest_mark: str) -> str:
-    if not cell.mean:
-        return escape_latex(cell.note)
-    text = _format_latex_number(cell.mean)
-    text = rf"\mathbf{{{text}}}" if cell.bold else text
-    text += rf"{{\scriptstyle\,\pm\,{_format_latex_number(cell.spread)}}}" if cell.spread else ""
-    # Each cell leaves room for its column's widest mark, so the numbers stay aligned and clear of the next column.
-    mark = rf"\rlap{{{_format_latex_mark(cell.mark)}}}" if cell.mark else ""
-    mark += rf"\phantom{{{_format_latex_mark(widest_mark)}}}" if widest_mark else ""
-    note = rf"\\\scriptsize({escape_latex(cell.note)})"
-    return (
-        rf"\begin{{tabular}}[t]{{@{{}}c@{{}}}}${text}${mark}{note}\end{{tabular}}" if cell.note else f"${text}${mark}"
-    )
-
-
-def format_as_latex(table: MainTable) -> str:
-    """Return a `tabular` that needs only booktabs. It takes a smaller font if it is wider than the line."""
-    stub, header = len(table.row_keys), list(_list_header_rows(table))
-    lines = [rf"\begin{{tabular}}{{@{{}}{'l' * stub}{'c' * len(header[-1])}}}", r"\toprule"]
-    for spans in header[:-1]:
-        cells = [rf"\multicolumn{{{width}}}{{c}}{{{escape_latex(text)}}}" for text, width in spans]
-        rules, start = "", stub + 1
-        for text, width in spans:
-            rules += rf"\cmidrule(lr){{{start}-{start + width - 1}}}" if text else ""
-            start += width
-        lines += [_join_latex_row([""] * stub + cells), rules]
-    titles = [*_list_row_titles(table), *(text for text, _ in header[-1])]
-    lines += [_join_latex_row([escape_latex(title) for title in titles]), r"\midrule"]
-    previous: Sequence[str] = ()
-    body = _format_cells(table)
-    marks = [
-        max((cell.mark for cell in column), key=lambda mark: (len(mark), WORSE in mark))
-        for column in zip(*body, strict=True)
-    ]
-    for place, row in zip(table.rows, body, strict=True):
-        lines += [r"\addlinespace"] * (stub > 1 and bool(previous) and place[0] != previous[0])
-        names = ["" if place[: k + 1] == previous[: k + 1] else escape_latex(name) for k, name in enumerate(place)]
-        lines.append(_join_latex_row([*names, *map(_format_latex_cell, row, marks)]))
-        previous = place
-    notes = "".join(f"% {escape_latex(note)}\n" for note in dict.fromkeys((*table.notes, *table.prepared.as_lines())))
-    return notes + fit_tabular_to_line([*lines, r"\bottomrule", r"\end{tabular}"])
-
-
-def _join_latex_row(cells: Sequence[str]) -> str:
-    return " & ".join(cells) + r" \\"
 
 
 def _list_statistics(table: MainTable) -> Iterator[tuple[tuple[str, ...], list[Any]]]:
@@ -245,49 +122,10 @@ def to_frame(table: MainTable) -> pd.DataFrame:
     return frame
 
 
-def format_as_csv(table: MainTable) -> str:
-    """Return the unrounded table as CSV, with column names such as `data.partition.alpha=0.1 test_accuracy mean`."""
-
-    def convert(value: Any) -> Any:
-        if isinstance(value, str):
-            return escape_spreadsheet_formula(value)
-        return value if isfinite(value) else ""
-
-    statistics, file = dict(_list_statistics(table)), io.StringIO()
-    names = [
-        " ".join(
-            [*(f"{key}={value}" for key, value in zip(table.column_keys, name, strict=False) if value), *name[-2:]]
-        )
-        for name in statistics
-    ]
-    rows = [[*place, *values] for place, *values in zip(table.rows, *statistics.values(), strict=True)]
-    csv.writer(file, lineterminator="\n").writerows(map(convert, row) for row in ([*table.row_keys, *names], *rows))
-    return file.getvalue()
-
-
-def to_json(table: MainTable) -> dict[str, Any]:
-    """Return the formatted table and its exports, for the dashboard."""
-    rows = zip(table.rows, _format_cells(table), strict=True)
-    return {
-        "row_titles": _list_row_titles(table),
-        "column_keys": list(table.column_keys),
-        "header": [[{"text": text, "span": span} for text, span in spans] for spans in _list_header_rows(table)],
-        "rows": [{"names": list(place), "cells": [asdict(cell) for cell in cells]} for place, cells in rows],
-        "notes": table.notes,
-        "tuning": table.prepared.as_json(),
-        **{name: FORMATS[name](table) for name in ("latex", "markdown", "csv")},
-    }
-
-
-FORMATS = {"latex": format_as_latex, "markdown": format_as_markdown, "csv": format_as_csv, "text": format_as_text}
-_SUFFIXES = {"tex": "latex", "md": "markdown", "txt": "text"}
-
-
-def choose_format(name: str | None, out: Path | None) -> str:
-    """Return the name of the format that was requested, or that the file's extension implies."""
-    given = name or ("text" if out is None else out.suffix.lower().removeprefix("."))
-    if (chosen := _SUFFIXES.get(given, given)) in FORMATS:
-        return chosen
-    if name:
-        raise ScenarioError(f"--format: must be one of {', '.join(FORMATS)}, got {name!r}")
-    raise ScenarioError(f"--out {out}: the file name must end in .tex, .md, .csv or .txt")
+def to_flat_frame(table: MainTable) -> pd.DataFrame:
+    """Return the unrounded table with column names such as `data.partition.alpha=0.1 test_accuracy mean`."""
+    names = []
+    for name, _ in _list_statistics(table):
+        setting = (f"{key}={value}" for key, value in zip(table.column_keys, name, strict=False) if value)
+        names.append(" ".join([*setting, *name[-2:]]))
+    return to_frame(table).set_axis(names, axis=1).reset_index()

@@ -1,55 +1,96 @@
-"""Small tables of text, for the terminal, Markdown and HTML."""
+"""The value `Table`, which every format renders, and the text of its cells."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from html import escape
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from itertools import groupby
 from math import isfinite
 from typing import Any
 
-from fedsim.analysis.results.digits import Digits
-from fedsim.analysis.results.paired_statistics import ConfidenceInterval, PairedDifference
-from fedsim.metrics.registry import get_metric_bounds
+from fedsim.analysis.results.digits import choose_digits, format_number
+from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval, Paired, PairedDifference
 
 MEAN_HEADING = "mean ± 95 % CI"
 
 
 @dataclass(frozen=True)
-class TextTable:
-    """A table of text cells with a title and a header. The first column holds row labels, usually the strategy."""
+class CellText:
+    """The parts of a cell that every format shows, as in `85.3 ± 1.2* (1/3 diverged)`."""
+
+    mean: str = ""
+    spread: str = ""
+    mark: str = ""
+    note: str = ""
+    bold: bool = False
+
+    def join(self, escape: Callable[[str], str] = str, bold: str = "{}") -> str:
+        """Return the cell as one line, with `bold` as the format of the best mean."""
+        if not self.mean:
+            return escape(self.note)
+        mean = (bold if self.bold else "{}").format(escape(self.mean))
+        spread = f" ± {self.spread}" if self.spread else ""
+        return f"{mean}{spread}{escape(self.mark)}" + (f" ({escape(self.note)})" if self.note else "")
+
+    def __str__(self) -> str:
+        return self.join(bold="[{}]")
+
+
+@dataclass(frozen=True)
+class Table:
+    """A table of plain text, which only a renderer escapes.
+
+    Attributes
+    ----------
+    rows : the cells. In LaTeX, a row with a single cell is the heading of the rows below it.
+    notes : the caption's further sentences, such as caveats.
+    stub : the number of columns that name a row.
+    outer : for each column, the headings above that in `header`, the outermost first.
+    appendix : a table that belongs to the caption, such as what tuning chose.
+    """
 
     title: str
     header: tuple[str, ...]
-    rows: tuple[tuple[str, ...], ...]
+    rows: tuple[tuple[str | CellText, ...], ...]
     notes: tuple[str, ...] = ()
+    stub: int = 1
+    outer: tuple[tuple[str, ...], ...] = ()
+    appendix: Table | None = None
+
+    @classmethod
+    def from_columns(
+        cls, title: str, columns: Mapping[str, Iterable[str | CellText]], notes: Iterable[str] = ()
+    ) -> Table:
+        """Build a table from the cells under each heading."""
+        return cls(title, tuple(columns), tuple(zip(*columns.values(), strict=True)), tuple(notes))
+
+    @property
+    def _headings(self) -> list[tuple[str, ...]]:
+        return [(*(self.outer[k] if self.outer else ()), text) for k, text in enumerate(self.header)]
+
+    @property
+    def flat_header(self) -> list[str]:
+        """Each column's headings in one line."""
+        return [", ".join(filter(None, parts)) for parts in self._headings]
+
+    def list_spans(self) -> Iterator[list[tuple[str, int]]]:
+        """Yield each row of the header beside the stub, as (heading, number of columns) pairs."""
+        headings = self._headings[self.stub :]
+        for depth in range(1, len(self._headings[-1])):
+            yield [(prefix[-1], len([*same])) for prefix, same in groupby(parts[:depth] for parts in headings)]
+        yield [(parts[-1], 1) for parts in headings]
 
     def as_text(self) -> str:
         """Return the table as plain text with aligned columns, for a terminal."""
-        widths = [max(len(row[k]) for row in (self.header, *self.rows)) for k in range(len(self.header))]
+        from fedsim.analysis.render.text import render_text
 
-        def line(row: Sequence[str]) -> str:
-            cells = [f"{cell:>{width}}" for cell, width in zip(row[1:], widths[1:], strict=True)]
-            return "  ".join([f"  {row[0]:<{widths[0]}}", *cells]).rstrip()
-
-        return "\n".join([self.title, line(self.header), *map(line, self.rows), *(f"  {n}" for n in self.notes)])
+        return render_text(self)
 
     def as_html(self) -> str:
         """Return the table as HTML. The text of every cell is escaped."""
-        head = "".join(f"<th scope='col'>{escape(cell)}</th>" for cell in self.header)
-        body = "".join("<tr>" + "".join(f"<td>{escape(cell)}</td>" for cell in row) + "</tr>" for row in self.rows)
-        body += "".join(f"<tr><td colspan='{len(self.header)}'>{escape(note)}</td></tr>" for note in self.notes)
-        return f"<table><caption>{escape(self.title)}</caption><tr>{head}</tr>{body}</table>"
+        from fedsim.analysis.render.html import render_html
 
-
-def make_html_scrollable(html: str) -> str:
-    """Wrap HTML so that wide tables scroll inside a notebook cell."""
-    return f"<div style='overflow-x:auto'>{html}</div>"
-
-
-def format_number(value: float, form: str) -> str:
-    """Format a number, or return a dash if it is not finite."""
-    return f"{value:{form}}" if isfinite(value) else "–"
+        return render_html(self)
 
 
 def format_hyperparameter_value(value: Any) -> str:
@@ -80,20 +121,20 @@ def build_final_values_caption(last: int, averaged: int) -> str:
     return f"mean of the last {averaged} evaluations" + (f", although {last} were requested" if averaged < last else "")
 
 
-def choose_digits(value: float, metric: str = "") -> Digits:
-    """Return the digits for a value of a metric that is not shown in percent."""
-    return Digits.choose(value, 1 if metric and get_metric_bounds(metric) == (0, 1) else None)
-
-
 def format_mean_with_interval(interval: ConfidenceInterval, metric: str = "") -> str:
     """Format a mean and its confidence interval as "mean ± half-width".
 
     >>> format_mean_with_interval(ConfidenceInterval(0.5, 0.4, 0.6, 5))
     '0.500 ± 0.100'
     """
+    return str(format_cell(interval, metric))
+
+
+def format_cell(interval: ConfidenceInterval, metric: str) -> CellText:
+    """Return a mean with half the width of its interval, or a dash."""
     digits = choose_digits(interval.mean, metric)
-    spread = f" ± {digits.format(interval.half_width)}" if isfinite(interval.half_width) else ""
-    return digits.format(interval.mean) + spread
+    spread = digits.format(interval.half_width) if isfinite(interval.half_width) else ""
+    return CellText(digits.format(interval.mean), spread) if isfinite(interval.mean) else CellText(note="–")
 
 
 def format_difference_with_interval(difference: PairedDifference, metric: str = "") -> str:
@@ -108,3 +149,37 @@ def format_difference_with_interval(difference: PairedDifference, metric: str = 
     if difference.has_no_spread and low == high:
         return f"{mean} (no spread)"
     return f"{mean} [{low}, {high}]" if isfinite(difference.low) else mean
+
+
+def build_paired_table(
+    title: str, paired: Paired, names: Mapping[str, str], shown: Collection[str], metric: str = "", seeds: int = 0
+) -> Table:
+    """Tabulate each method's mean, with those of the columns seeds, difference, pairs, p and p (Holm) that are `shown`.
+
+    `names` are by label. A count of seeds is given out of `seeds`, unless that is 0.
+    """
+    keys = [key for key in ("seeds", "difference", "pairs", "p", "p (Holm)") if key in shown]
+    rows = []
+    for label, mean in paired.intervals.items():
+        cells = {"seeds": f"{mean.count}/{seeds}" if seeds else str(mean.count), "difference": "baseline"}
+        if difference := paired.differences.get(label):
+            cells["difference"] = format_difference_with_interval(difference, metric)
+            cells["pairs"] = str(difference.count)
+            cells["p"] = "<1e-16" if difference.p_value < 1e-16 else format_number(difference.p_value, ".2g")
+            cells["p (Holm)"] = format_number(paired.p_holm[label], ".2g")
+        rows.append(
+            (names.get(label, label), format_mean_with_interval(mean, metric), *(cells.get(key, "") for key in keys))
+        )
+    versus = name_difference(names.get(paired.baseline, paired.baseline), paired.level)
+    return Table(title, ("", MEAN_HEADING, *(versus if key == "difference" else key for key in keys)), tuple(rows))
+
+
+def name_difference(baseline: str, level: float) -> str:
+    """Return the heading of a column of paired differences whose intervals have the confidence `level`."""
+    return f"difference to {baseline}" + " (simultaneous)" * (level > CONFIDENCE_LEVEL)
+
+
+def add_columns(table: Table, columns: Mapping[str, Iterable[str]]) -> Table:
+    """Return a table with further columns on its right."""
+    rows = tuple((*row, *cells) for row, *cells in zip(table.rows, *columns.values(), strict=True))
+    return replace(table, header=(*table.header, *columns), rows=rows)

@@ -64,7 +64,7 @@ def table(
     fedsim table runs/short --metric test_accuracy,test_loss --percent --digits 1 --out main.tex
     """
     from fedsim.analysis import publish
-    from fedsim.analysis.views.main_table import choose_format
+    from fedsim.analysis.publish import choose_format
 
     text = publish.table(
         what,

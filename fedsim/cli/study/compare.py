@@ -144,12 +144,20 @@ def compare(
     ):
         forking.start_fork_server()  # The fork server starts up while this process imports the remaining modules.
 
-    from fedsim.analysis.comparison import build_comparison_tables, list_preparations
-    from fedsim.analysis.comparison_files import CSV_FILE, HTML_FILE, JSON_FILE, PDF_FILE, PNG_FILE
+    from fedsim.analysis.comparison_files import (
+        CSV_FILE,
+        HTML_FILE,
+        JSON_FILE,
+        MARKDOWN_FILE,
+        PDF_FILE,
+        PNG_FILE,
+        TABLE_CSV_FILE,
+        TEX_FILE,
+    )
     from fedsim.analysis.comparison_grid import ComparisonGrid
-    from fedsim.analysis.paper_table import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
     from fedsim.analysis.pictures.tuning import PICTURE_FILE
     from fedsim.analysis.tuning import TUNING_FILE as TUNING
+    from fedsim.analysis.views.comparison import build_answer, build_details
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target_metric_value
     from fedsim.study.search.tuning_options import read_tuning_request
@@ -173,10 +181,8 @@ def compare(
         _print_grid(comparison)
         print_dashboard_command(comparison.folder)
         raise typer.Exit(comparison.exit_code)
-    for table in build_comparison_tables(comparison):
+    for table in (*build_details(comparison), build_answer(comparison)):
         typer.echo(f"\n{table.as_text()}")
-    if preparation := list_preparations({"": comparison}).as_text():
-        typer.echo(f"\n{preparation}")
     tuning_files = [TUNING, PICTURE_FILE] if (comparison.folder / PICTURE_FILE).exists() else []
     names = ", ".join((CSV_FILE, JSON_FILE, PNG_FILE, HTML_FILE, *tuning_files))
     paper_files = ", ".join((PDF_FILE, TEX_FILE, MARKDOWN_FILE, TABLE_CSV_FILE))
@@ -222,8 +228,8 @@ def _naming_the_across_option() -> Iterator[None]:
 
 
 def _print_grid(grid: ComparisonGrid) -> None:
+    from fedsim.analysis.comparison_files import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
     from fedsim.analysis.comparison_grid import SETTINGS_FOLDER, format_grid_as_text
-    from fedsim.analysis.paper_table import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
     from fedsim.analysis.views.curves import FIGURE_FILE
 
     for label, comparison in grid.comparisons.items():

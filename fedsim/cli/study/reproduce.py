@@ -82,7 +82,7 @@ def reproduce(
             "name the paper experiment (card) to reproduce; `fedsim reproduce --list` shows the choices"
         )
     from fedsim.analysis.cards.files import HTML_FILE, JSON_FILE, PNG_FILE, SVG_FILE, TEX_FILE
-    from fedsim.analysis.comparison import list_preparations
+    from fedsim.analysis.results.facts import GENERAL, list_caveats
     from fedsim.cli.study.compare import print_failed_or_empty_runs
     from fedsim.study.reproduce import load_paper_reproduction_card
     from fedsim.study.reproduce import reproduce as run
@@ -112,7 +112,7 @@ def reproduce(
         for table in result.summary_tables if quiet else result.tables[1:]:
             typer.echo(f"\n{table.as_text()}")
     if not quiet:
-        for note in list_preparations(result.comparisons).notes:
+        for note in list_caveats(result.results, GENERAL):
             typer.echo(note)
     if add:
         typer.echo(f"\n{(result.folder / TEX_FILE).read_text('utf-8')}")

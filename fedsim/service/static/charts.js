@@ -1,20 +1,18 @@
 // Plotly charts in the colors of the current theme. Plotly is loaded when the first chart is drawn.
 import { h, svg, downloadFile } from "./dom.js";
 
-const COLORS = 8; // defined in look.css for both themes; curves also differ in their dash pattern
-const DASHES = ["solid", "dash", "dot", "dashdot", "longdash", "longdashdot", "solid", "dash"];
+const COLORS = 8; // look.css has the palette: the colors --cK and the dashes --dK
 const charts = new Set();
 let loading = null;
 
 export const color = (k) => cssVariable(`--c${k % COLORS}`);
-export const dash = (k) => DASHES[(k + 3 * Math.floor(k / DASHES.length)) % DASHES.length];
+export const dash = (k) => cssVariable(`--d${(k + 3 * Math.floor(k / COLORS)) % COLORS}`).replace("none", "solid");
 export const cssVariable = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 export const escapeLabel = (text) => String(text).replaceAll("&", "&amp;").replaceAll("<", "&lt;"); // Plotly interprets HTML tags in labels
 
 // A sample of the line style `k`, for a legend outside the chart.
 export function lineSample(k) {
-  const pattern = { solid: "none", dash: "6 3", dot: "2 3", dashdot: "6 3 2 3", longdash: "9 3", longdashdot: "9 3 2 3" }[dash(k)];
-  return svg("svg", { width: "22", height: "8", "aria-hidden": "true" }, svg("line", { x1: "0", x2: "22", y1: "4", y2: "4", stroke: `var(--c${k % COLORS})`, "stroke-width": "3", "stroke-dasharray": pattern }));
+  return svg("svg", { width: "22", height: "8", "aria-hidden": "true" }, svg("line", { x1: "0", x2: "22", y1: "4", y2: "4", stroke: `var(--c${k % COLORS})`, "stroke-width": "3", "stroke-dasharray": dash(k).replace("solid", "none") }));
 }
 
 export function withOpacity(hex, opacity) {

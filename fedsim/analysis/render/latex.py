@@ -1,0 +1,113 @@
+"""Tables in LaTeX. They need only booktabs, and take a smaller font if they are wider than the line."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from itertools import accumulate
+from textwrap import wrap
+
+from fedsim.analysis.views.table import CellText, Table
+
+TITLE_WRAP_LENGTH = 20
+"""Column titles in LaTeX are wrapped at this many characters."""
+_GREEK = (
+    "alpha beta gamma delta varepsilon zeta eta theta iota kappa lambda mu nu xi pi rho sigma tau phi chi psi omega"
+)
+_CAPITALS = "Gamma Delta Theta Lambda Xi Pi Sigma Phi Psi Omega"
+_SIGNS = "mu pm times leq geq approx infty rightarrow dagger ell bigtriangledown uparrow downarrow"
+_MATH_SYMBOLS = dict(
+    zip("αβγδεζηθικλμνξπρστφχψωΓΔΘΛΞΠΣΦΨΩµ±×≤≥≈∞→†ℓ▽↑↓", f"{_GREEK} {_CAPITALS} {_SIGNS}".split(), strict=True)
+)
+"""The LaTeX commands of characters that pdflatex cannot read."""
+_FIT_TO_LINE = r"""\def\iftoowide#1{\sbox0{\results}\ifdim\wd0>\linewidth#1\fi}%
+\iftoowide{\setlength{\tabcolsep}{4pt}}\iftoowide{\small}\iftoowide{\footnotesize}%
+\iftoowide{\scriptsize}\iftoowide{\setlength{\tabcolsep}{2.5pt}}\iftoowide{\tiny}%
+\results\endgroup
+"""
+
+
+def escape_latex(text: str) -> str:
+    r"""Escape text for a LaTeX table cell.
+
+    >>> print(escape_latex("fedavg:normalise=inverse_probability & 95 %"))
+    fedavg:normalise=inverse\_probability \& 95 \%
+    """
+    replacements = {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
+    replacements |= {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}", '"': r'\texttt{"}'}
+    replacements |= {"²": r"\textsuperscript{2}", "–": "--", "°": r"$^\circ$"}
+    replacements |= {letter: rf"$\{name}$" for letter, name in _MATH_SYMBOLS.items()}
+    replacements |= {letter: f"\\{letter}" for letter in "&%$#_{}"}
+    escaped = "".join(replacements.get(letter, letter) for letter in " ".join(text.split()))
+    # A leading [ or * would be read as an argument of the preceding line break or rule.
+    return "{}" + escaped if escaped.startswith(("[", "*")) else escaped
+
+
+def render_latex(*tables: Table) -> str:
+    """Return a `tabular` for each table, after comments that give the facts for a caption."""
+    parts = ["\n".join(_write_table(table)) for table in tables]
+    return parts[0] if len(parts) == 1 else "\\par\\medskip\n".join(f"\\noindent\n{part}" for part in parts)
+
+
+def _write_table(table: Table) -> Iterator[str]:
+    notes = [table.title, *table.notes]
+    if (more := table.appendix) is not None:
+        notes.append(f"{more.title} ({'; '.join(more.header[1:])}):")
+        notes += [f"{name}: {'; '.join(map(str, cells))}." for name, *cells in more.rows]
+    yield from (f"% {escape_latex(note)}" for note in notes if note)
+    yield from (r"% Needs \usepackage{booktabs} in the preamble.", r"\begingroup", r"\def\results{%")
+    stub, count = table.stub, len(table.header)
+    yield from (rf"\begin{{tabular}}{{@{{}}{'l' * stub}{'c' * (count - stub)}}}", r"\toprule")
+    for spans in [*table.list_spans()][:-1]:
+        yield _join([""] * stub + [rf"\multicolumn{{{width}}}{{c}}{{{escape_latex(text)}}}" for text, width in spans])
+        ends = zip(spans, accumulate(width for _, width in spans), strict=True)
+        yield "".join(rf"\cmidrule(lr){{{stub + end - width + 1}-{stub + end}}}" for (text, width), end in ends if text)
+    yield _join(map(_format_heading, table.header))
+    columns = zip(*(row[stub:] for row in table.rows if len(row) == count), strict=True)
+    marks = [max((getattr(cell, "mark", "") for cell in cells), key=lambda m: (len(m), "▽" in m)) for cells in columns]
+    for previous, row in zip(((), *table.rows), table.rows, strict=False):
+        if not previous or len(row) < count:
+            yield r"\midrule"
+        elif stub > 1 and row[0] != previous[0]:
+            yield r"\addlinespace"
+        names = ["" if row[: k + 1] == previous[: k + 1] else escape_latex(str(row[k])) for k in range(stub)]
+        if len(row) < count:
+            names = [rf"\multicolumn{{{count}}}{{@{{}}l}}{{\emph{{{names[0]}}}}}"]
+        yield _join([*names, *map(_format_cell, row[stub:], marks)])
+    yield from (r"\bottomrule", r"\end{tabular}}%", _FIT_TO_LINE)
+
+
+def _join(cells: Iterable[str]) -> str:
+    return " & ".join(cells) + r" \\"
+
+
+def _format_heading(text: str) -> str:
+    lines = [escape_latex(line) for line in wrap(text, TITLE_WRAP_LENGTH, break_long_words=False)]
+    return r"\shortstack{" + r"\\".join(lines) + "}" if len(lines) > 1 else escape_latex(text)
+
+
+def _format_number(text: str) -> str:
+    digits, _, power = text.replace(">", "{>}").partition("e")
+    return rf"{digits}{{\cdot}}10^{{{int(power)}}}" if power else digits
+
+
+def _format_mark(mark: str) -> str:
+    symbols = mark.replace("†", r"\dagger").replace("▽", r"{\scriptscriptstyle\bigtriangledown}")
+    return f"$^{{{symbols}}}$"
+
+
+def _format_cell(cell: str | CellText, widest_mark: str) -> str:
+    if isinstance(cell, str):
+        return re.sub(r"(?<!\w)-(?=\d)", "$-$", escape_latex(cell))
+    if not cell.mean:
+        return escape_latex(cell.note)
+    text = _format_number(cell.mean)
+    text = rf"\mathbf{{{text}}}" if cell.bold else text
+    text += rf"{{\scriptstyle\,\pm\,{_format_number(cell.spread)}}}" if cell.spread else ""
+    # Each cell leaves room for its column's widest mark, so the numbers stay aligned and clear of the next column.
+    mark = rf"\rlap{{{_format_mark(cell.mark)}}}" if cell.mark else ""
+    mark += rf"\phantom{{{_format_mark(widest_mark)}}}" if widest_mark else ""
+    note = rf"\\\scriptsize({escape_latex(cell.note)})"
+    return (
+        rf"\begin{{tabular}}[t]{{@{{}}c@{{}}}}${text}${mark}{note}\end{{tabular}}" if cell.note else f"${text}${mark}"
+    )

@@ -1,0 +1,30 @@
+"""Tables in Markdown."""
+
+from __future__ import annotations
+
+import re
+
+from fedsim.analysis.views.table import CellText, Table
+
+
+def escape_markdown(text: str) -> str:
+    r"""Escape text for a Markdown table cell.
+
+    >>> print(escape_markdown("a_b | <i>"))
+    a\_b \| \<i\>
+    """
+    # An ampersand is markup only at the start of an entity such as &amp;.
+    return re.sub(r"[\\`*_{}\[\]<>#|~$]|&(?=#?\w+;)", r"\\\g<0>", " ".join(text.split()))
+
+
+def render_markdown(table: Table) -> str:
+    """Return a table, followed by its caption."""
+    header, *body = ([_format_cell(cell) for cell in row] for row in (table.flat_header, *table.rows))
+    rule = ["---" if k < table.stub else "---:" for k in range(len(header))]
+    lines = [f"| {' | '.join(cells)} |" for cells in (header, rule, *body)]
+    text = "\n".join([*lines, "", escape_markdown(" ".join([table.title, *table.notes])), ""])
+    return text if table.appendix is None else f"{text}\n{render_markdown(table.appendix)}"
+
+
+def _format_cell(cell: str | CellText) -> str:
+    return escape_markdown(cell) if isinstance(cell, str) else cell.join(escape_markdown, "**{}**")

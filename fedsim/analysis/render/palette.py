@@ -1,0 +1,35 @@
+"""The colors and dashes of curves, in figures, in reports and on the dashboard.
+
+The colors are from Okabe and Ito (2008), which color-blind readers can distinguish. A style is a number that selects a
+color and a dash pattern.
+"""
+
+from __future__ import annotations
+
+from importlib.resources import files
+from typing import Any
+
+COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#2B2B2B", "#8A7B00")
+DARK_COLORS = ("#3D9FE0", "#FF8C42", "#2FC79A", "#E79BC6", "#F0B93A", "#A5DCFF", "#D5DAE0", "#B5AB2E")
+DASHES = ((), (5, 1.5), (1, 1.2), (6, 1.5, 1, 1.5), (3, 1), (8, 2), (), (2, 2))
+"""The lengths of dashes and gaps, in line widths."""
+
+
+def split_style(style: int) -> tuple[int, int]:
+    """Return the indices of a style's color and dash. When the colors repeat, they get other dashes."""
+    cycle, color = divmod(style, len(COLORS))
+    return color, (color + 3 * cycle) % len(DASHES)
+
+
+def get_line_style(style: int) -> dict[str, Any]:
+    """Return a style as Matplotlib's `color` and `ls`."""
+    color, dash = split_style(style)
+    return {"color": COLORS[color], "ls": (0, DASHES[dash]) if DASHES[dash] else "-"}
+
+
+def build_style_sheet() -> str:
+    """Return the CSS that reports and the dashboard share, with the palette as the variables `--cK` and `--dK`."""
+    light, dark = ("".join(f"--c{k}: {c};" for k, c in enumerate(colors)) for colors in (COLORS, DARK_COLORS))
+    dashes = "".join(f"--d{k}: {','.join(f'{2 * n:g}px' for n in dash) or 'none'};" for k, dash in enumerate(DASHES))
+    look = (files(__package__) / "look.css").read_text("utf-8")
+    return f':root {{{light}{dashes}}}\n:root[data-theme="dark"] {{{dark}}}\n{look}'

@@ -1,0 +1,47 @@
+"""Tables for a terminal, and unrounded numbers as CSV."""
+
+from __future__ import annotations
+
+import re
+from itertools import zip_longest
+from textwrap import wrap
+from typing import TYPE_CHECKING
+
+from fedsim.analysis.views.table import Table
+from fedsim.metrics.csv_escaping import escape_text_cells
+from fedsim.system.terminal import escape_control_characters
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+
+def render_text(table: Table, width: int | None = None) -> str:
+    """Return a table with aligned columns, and its bold means in square brackets. Text wraps to fit a `width`."""
+    header, *body = ([" ".join(str(cell).split()) for cell in row] for row in (table.flat_header, *table.rows))
+    widths = [max(map(len, column)) for column in zip(header, *body, strict=True)]
+    needed = [
+        max(len(text) for text in (*heading.split(), *cells, "")) for heading, *cells in zip(header, *body, strict=True)
+    ]
+    while width and sum(widths) + 2 * len(widths) > width and max(widths) > 1:
+        # Headings wrap first, and then names, so that a number stays on its line.
+        widths[max(range(len(widths)), key=lambda k: (widths[k] > needed[k], widths[k] * (1.5 if k == 0 else 1)))] -= 1
+    lines = wrap_line(table.title, width)
+    for row in (header, *body):
+        for parts in zip_longest(*map(wrap_line, row, widths), fillvalue=""):
+            cells = (f"  {part:{'<' if k < table.stub else '>'}{widths[k]}}" for k, part in enumerate(parts))
+            lines.append("".join(cells).rstrip())
+    for note in table.notes:
+        lines += wrap_line("  " + re.sub("^Bold:", "[ ]:", note), width, "    ")
+    if table.appendix is not None:
+        lines += ["", render_text(table.appendix, width)]
+    return escape_control_characters("\n".join(lines))
+
+
+def wrap_line(text: str, width: int | None, indent: str = "") -> list[str]:
+    """Break a line at a `width`, if one is given, and indent the further lines."""
+    return wrap(text, width, subsequent_indent=indent, break_on_hyphens=False) if width else [text]
+
+
+def render_csv(frame: pd.DataFrame) -> str:
+    """Return a frame without its index. No text in it is a formula for a spreadsheet."""
+    return escape_text_cells(frame).to_csv(index=False, lineterminator="\n")

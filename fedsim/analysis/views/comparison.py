@@ -1,0 +1,279 @@
+"""The tables and charts of a comparison: its answer, its details, and the table for a paper."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, choose_band
+from fedsim.analysis.results.digits import format_number
+from fedsim.analysis.results.facts import ANSWER_COLUMNS, GENERAL, list_caveats
+from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, Paired, compute_median_rounds_to_target
+from fedsim.analysis.results.x_axis import TRAFFIC_METRICS
+from fedsim.analysis.views.budgets import (
+    TrainingBudgetCurves,
+    add_time_and_update_count_plots,
+    list_budget_tables,
+    plot_against_bytes_sent,
+)
+from fedsim.analysis.views.chart import Chart, ForestPlot, MetricSubplot
+from fedsim.analysis.views.clients import build_client_panels, build_client_tables
+from fedsim.analysis.views.table import (
+    CellText,
+    Table,
+    add_columns,
+    build_final_values_caption,
+    build_paired_table,
+    format_cell,
+    format_difference_with_interval,
+    name_difference,
+)
+from fedsim.analysis.views.tuning import build_choices_table, build_trials_table
+from fedsim.metrics.declarations import RANKED_ON_REQUEST
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.registry import format_unit, get_display_name, higher_is_better
+from fedsim.metrics.validity import NOT_MEASURED
+from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+    from fedsim.analysis.comparison import Comparison, ComparisonMetric
+
+_ARROWS = {"higher": " ↑", "lower": " ↓", None: ""}
+
+
+def build_answer(comparison: Comparison) -> Table:
+    """Return the one table that answers a comparison, with its caveats. `facts.py` has the further columns."""
+    results, count = comparison._results, len(comparison.seeds)
+    # The score is the first metric that the most methods have.
+    scores = [m for m in comparison.measures if m.reduction == "final"] or comparison.measures
+    main = max(
+        scores, key=lambda m: sum(results.is_measured(m.metric, label) for label in comparison.labels), default=None
+    )
+    if main is None:
+        return Table("No run has a result", ("",), ())
+    table = _build_metric_table(comparison, main, ["difference"])
+    columns = {title: [read(results, label) for label in comparison.labels] for title, read in ANSWER_COLUMNS.items()}
+    if (target := comparison.requested_target) is not None:
+        columns = {f"rounds to {target.value:.10g}": [*map(str, _format_rounds_to_target(comparison))]} | columns
+    notes = list_caveats({"": results}, main.metric, SAMPLING_VARIANCE, GENERAL)
+    if any(columns["variance"]):
+        notes = (
+            f"Variance: {results.get_title(SAMPLING_VARIANCE)}, {results.describe_mean(SAMPLING_VARIANCE)}.",
+            *notes,
+        )
+    table = add_columns(table, {title: cells for title, cells in columns.items() if any(cells)})
+    return replace(table, title=f"Result of {count} seed{'s' * (count > 1)}: {table.title}", notes=notes)
+
+
+def build_details(comparison: Comparison) -> list[Table]:
+    """Return all tables besides the answer."""
+    others = build_choices_table({"": comparison._results}), build_failed_or_empty_runs_table(comparison)
+    return [*build_comparison_tables(comparison), *filter(None, others)]
+
+
+def build_comparison_tables(comparison: Comparison) -> list[Table]:
+    """Return the tables of a fixed grid's trials, of each metric, and of the rounds to the target."""
+    tuning = comparison.tuning
+    trials = [build_trials_table(tuning, comparison._results)] if tuning and tuning.budget is None else []
+    return [*trials, *(table for _, table in list_measured_tables(comparison))]
+
+
+def list_measured_tables(comparison: Comparison) -> Iterator[tuple[str, Table]]:
+    """Yield the tables of results, each after the name of its metric."""
+    for measure in sorted(comparison.measures, key=lambda measure: measure.metric in RANKED_ON_REQUEST):
+        yield measure.name, _build_metric_table(comparison, measure, ["difference", "p", "p (Holm)"])
+    yield from (("", table) for table in build_client_tables(comparison._results))
+    if (target := comparison.target) is not None:
+        yield ROUNDS_TO_TARGET, _build_rounds_to_target_table(comparison)
+    for curves in comparison.curves_by_time_and_updates[:1]:
+        level = target.value if target is not None and target.metric == curves.metric else None
+        yield from ((curves.metric, table) for table in list_budget_tables(comparison._results, curves.metric, level))
+
+
+def _build_metric_table(comparison: Comparison, measure: ComparisonMetric, tests: Sequence[str]) -> Table:
+    period = build_final_values_caption(comparison.last, comparison.count_evaluations_in_final_mean(measure))
+    paired, seeds = comparison._pair(partial(comparison.values, measure)), len(comparison.seeds)
+    shown = [*tests, *["seeds"] * any(mean.count < seeds for mean in paired.intervals.values())]
+    return build_metric_table(
+        comparison._results, measure.metric, paired, period, shown, seeds, comparison.extra_metrics
+    )
+
+
+def build_metric_table(
+    results: Results,
+    metric: str,
+    paired: Paired,
+    final: str,
+    shown: Collection[str],
+    seeds: int = 0,
+    requested: Sequence[str] = (),
+) -> Table:
+    """Return one metric's `build_paired_table` with its title and caveats. `final` says what a final value is."""
+    declaration = results.define(metric, requested)
+    period = {"final": final, "mean": results.describe_mean(metric), "cumulative": "the whole run"}[
+        declaration.over_rounds
+    ]
+    direction = f"; {declaration.better} is better" if declaration.better else ""
+    if not results.is_tested(metric, requested):
+        direction, shown = "; not ranked", {"seeds"} & {*shown}
+    title = f"{results.get_title(metric)} ({period}{direction})"
+    table = build_paired_table(title, paired, results.titles, shown, metric, seeds)
+    return replace(table, notes=list_caveats({"": results}, metric))
+
+
+def _build_rounds_to_target_table(comparison: Comparison) -> Table:
+    assert comparison.target is not None, "the comparison has no target"
+    target, names, rows = comparison.target, comparison._results.titles, []
+    sign = "at least" if higher_is_better(target.metric) else "at most"
+    remarks = "; 95 % of the best strategy's improvement" if target.chosen else ""
+    for label in comparison.labels:
+        reached = comparison.rounds_to_target[label]
+        count = sum(not run.censored for run in reached)
+        cells = [names[label], str(compute_median_rounds_to_target(reached)), f"{count}/{len(reached)}"]
+        if not comparison._is_target_measured(label):
+            cells[1:] = [NOT_MEASURED, "–"]
+        if label == comparison.baseline:
+            cells += ["baseline", ""]
+        else:
+            cells += [
+                format_difference_with_interval(comparison.compute_extra_rounds_to_target(label)),
+                format_number(comparison.compute_log_rank_p_value(label), ".2g"),
+            ]
+        rows.append(tuple(cells))
+    versus = name_difference(names[comparison.baseline], comparison.difference_level)
+    header = ("", "median", "reached", versus, "p (log-rank)")
+    note = " (>: not reached by this round; –: undefined because a run missed the target)"
+    all_runs = [run for runs in comparison.rounds_to_target.values() for run in runs]
+    censored, resolution = any(run.censored for run in all_runs), max(run.evaluation_interval for run in all_runs)
+    remarks += f"; known to within {resolution} rounds" if resolution > 1 else ""
+    name = get_display_name(target.metric)
+    title = f"rounds until {name} is {sign} {target.value:.10g}{remarks}{note if censored else ''}"
+    return Table(title, header, tuple(rows))
+
+
+def build_failed_or_empty_runs_table(comparison: Comparison) -> Table | None:
+    """Return a table of the runs that failed, stopped learning or are missing from the database, or None."""
+    rows = [(e.label, str(e.seed), f"{e.outcome.status}: {e.outcome.error}") for e in comparison.failed]
+    empty = ((e, e.outcome.summary.get("empty") or e.outcome.summary.get("unchanged")) for e in comparison.entries)
+    rows += [(entry.label, str(entry.seed), str(reason)) for entry, reason in empty if reason]
+    missing_note = "missing from the results database, so probes and round 0 are unavailable; rerun it with --overwrite"
+    rows += [(entry.label, str(entry.seed), missing_note) for entry in comparison.runs_missing_from_database]
+    named = tuple((comparison._results.titles[label], *cells) for label, *cells in rows)
+    return Table("Runs with problems", ("", "seed", ""), named) if rows else None
+
+
+def build_paper_table(comparison: Comparison) -> Table:
+    """Return a table with one row per method and one column per metric."""
+    results, count = comparison._results, len(comparison.seeds)
+    columns: list[tuple[str, str, Sequence[str | CellText]]] = [("", "strategy", [*results.titles.values()])]
+    for measure in comparison.measures:
+        unit, best = format_unit(measure.metric), find_significantly_best_strategy(comparison, measure)
+        summaries = comparison.summaries[measure.name].items()
+        cells = [replace(format_cell(own.interval, measure.metric), bold=label == best) for label, own in summaries]
+        columns.append(
+            (measure.name, measure.title + f" ({unit})" * bool(unit) + _ARROWS[measure.better_direction], cells)
+        )
+    if (target := comparison.target) is not None:
+        heading = f"rounds to {get_display_name(target.metric)} {target.value:.10g} ↓"
+        columns.append((ROUNDS_TO_TARGET, heading, [*_format_rounds_to_target(comparison)]))
+    # For a reader, the sampling variance stays beside the bias.
+    _, header, body = zip(*sorted(columns, key=lambda column: comparison._comes_last(column[0]) == 1), strict=True)
+    title = f"{comparison.name}: mean ± half the {CONFIDENCE_LEVEL:.0%} confidence interval"
+    title += f" over {count} seed{'s' * (count > 1)}"
+    final = [measure for measure in comparison.measures if measure.reduction == "final"]
+    if (last := min(map(comparison.count_evaluations_in_final_mean, final), default=1)) > 1:
+        title += f"; a run's final value is the mean of its last {last} evaluations"
+    title += f"; {len(comparison.failed)} failed runs are excluded." if comparison.failed else "."
+    metrics = [measure.metric for measure in comparison.measures]
+    notes = (
+        f"Bold: better than every other strategy by the paired t-test over seeds at {1 - CONFIDENCE_LEVEL:.0%}.",
+        *(f"Sampling variance: {results.describe_mean(name)}." for name in metrics if results.describe_averaging(name)),
+        *list_caveats({"": results}, *metrics, GENERAL),
+    )
+    return Table(title, header, tuple(zip(*body, strict=True)), notes, appendix=build_choices_table({"": results}))
+
+
+def build_paper_frame(comparison: Comparison) -> pd.DataFrame:
+    """Return the paper's table by label, with unrounded means, intervals and a flag for the best."""
+    frame, names = comparison.table.copy(), ["seeds"]
+    for measure in comparison.measures:
+        frame[f"{measure.name}_best"] = frame.index == find_significantly_best_strategy(comparison, measure)
+        names += [measure.name + end for end in ("", "_low", "_high", "_seeds", "_best")]
+    if comparison.target is not None:
+        frame[ROUNDS_TO_TARGET] = [*map(str, _format_rounds_to_target(comparison))]
+        names.append(ROUNDS_TO_TARGET)
+    return frame[sorted(dict.fromkeys(names), key=comparison._comes_last)].reset_index()
+
+
+def find_significantly_best_strategy(comparison: Comparison, measure: ComparisonMetric) -> str | None:
+    """Return the strategy that is significantly better than all others by the paired t-test, or None.
+
+    Strategies without a finished run are ignored. The result is None if neither high nor low values are better,
+    and for epsilons with different neighbors or deltas.
+    """
+    if measure.name.startswith("dp_epsilon"):
+        sections = [run.get_summary_section("privacy") for run in comparison._results.runs.runs]
+        if len({(privacy.get("neighbors"), privacy.get("delta")) for privacy in sections if privacy}) > 1:
+            return None
+    paired = comparison._pair(partial(comparison.values, measure))
+    return replace(paired, level=CONFIDENCE_LEVEL).find_winner(measure.better_direction)
+
+
+def _format_rounds_to_target(comparison: Comparison) -> Iterator[CellText]:
+    """Yield each method's median rounds to the target, with a note if only some of the seeds reached it."""
+    for label, runs in comparison.rounds_to_target.items():
+        reached = sum(not run.censored for run in runs)
+        note = f"{reached}/{len(runs)} reached" if 0 < reached < len(runs) else ""
+        median = CellText(str(compute_median_rounds_to_target(runs)), note=note)
+        yield median if comparison._is_target_measured(label) else CellText(note=NOT_MEASURED)
+
+
+def build_comparison_panels(comparison: Comparison) -> list[Chart]:
+    """Return the charts by label: accuracy, loss, paired differences, variance and client scores."""
+    results, labels, target = comparison._results, comparison.labels, comparison.target
+    measures = {m.name: m for m in comparison.measures if any(results.is_measured(m.metric, label) for label in labels)}
+    scores = [name for name in measures if higher_is_better(name)]
+    if any(name.startswith("personal_") for name in scores):  # The per-client plots show the others.
+        scores = [name for name in scores if name.startswith("test_") or name.endswith("_mean")]
+    scores = [*(scores or ["distance"]), "test_loss", "node_loss_mean", "consensus_distance"]
+    has_estimate = SAMPLING_VARIANCE in measures and results.describe_averaging(SAMPLING_VARIANCE)
+    variances = [SAMPLING_VARIANCE, "objective_tv"] if has_estimate else ["update_variance"]
+    band = choose_band(len(comparison.seeds))
+    plots = []
+    for metric in (measures[name].metric for name in (*scores, *variances, "probe_variance") if name in measures):
+        level = target.value if target is not None and target.metric == metric else None
+        plots.append(replace(plot_metric(results, metric, comparison.curves(metric, band=band)), target=level))
+    main = next((measures[name] for name in scores if name in measures), None)
+    if main is not None:
+        sent = {
+            label: next(filter(None, (comparison.series(m, label) for m in TRAFFIC_METRICS)), []) for label in labels
+        }
+        plots += filter(None, [plot_against_bytes_sent(plots[0], sent)])
+    paired = None if main is None else comparison._pair(partial(comparison.values, main))
+    return arrange_panels(results, plots, paired, comparison.curves_by_time_and_updates, band)
+
+
+def plot_metric(results: Results, metric: str, curves: Mapping[str, ConfidenceBand]) -> MetricSubplot:
+    """Return the chart of one metric's curves, with its title and caveats."""
+    notes = tuple(note.removesuffix(".") for note in list_caveats({"": results}, metric))
+    return MetricSubplot(results.get_curve_title(metric), curves, metric, notes=notes)
+
+
+def arrange_panels(
+    results: Results,
+    plots: Sequence[MetricSubplot],
+    paired: Paired | None,
+    budgets: list[TrainingBudgetCurves],
+    band: str,
+) -> list[Chart]:
+    """Extend curves with the `paired` differences of the first, and with the plots against time and the clients."""
+    panels: list[Chart] = [*plots]
+    if plots and paired and (rows := {label: row for label, row in paired.differences.items() if row.count}):
+        panels.insert(2, ForestPlot(f"{plots[0].title}: paired difference to {paired.baseline}", rows))
+    panels = add_time_and_update_count_plots(panels, budgets, results.read_budget_curves, [*results.groups], band)
+    return [*panels, *build_client_panels(results, band)]
