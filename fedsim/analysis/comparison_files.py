@@ -67,7 +67,7 @@ def write_tuning_report(folder: Path, comparisons: Mapping[str, Comparison]) -> 
     for setting, comparison in comparisons.items():
         if (tuning := comparison.tuning) is not None:
             for label in tuning.best_settings_by_method:
-                searches[add_setting(comparison._results.methods[label].name, setting)] = tuning, label
+                searches[add_setting(comparison._results.methods[label].name, setting)] = tuning.of_method(label), label
             if tuning.budget is not None or setting:
                 table = build_trials_table(tuning, comparison._results).as_html()
                 trials.append(HtmlReportSection(f"All trials {setting}".strip(), table, folded=True))

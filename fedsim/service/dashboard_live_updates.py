@@ -10,6 +10,7 @@ import anyio
 from anyio.to_thread import run_sync
 from fastapi.sse import ServerSentEvent
 
+from fedsim.analysis.results.facts import ZERO_GAP
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.variance import AVERAGED, WINDOW, average_recent_rounds, is_estimate
 from fedsim.metrics.declarations import select_metrics
@@ -48,6 +49,10 @@ def _describe_charts(metrics: dict[str, Metric]) -> dict[str, dict[str, str]]:
         # One run's page shows the recorded values, not those times the server's rate.
         hint = f"variance of the update over random cohorts, before the server's rate; {AVERAGED}"
         charts[SAMPLING_VARIANCE] = {"title": get_display_name(SAMPLING_VARIANCE), "hint": hint, "averaged": AVERAGED}
+        if "unreliable" in metrics[SAMPLING_VARIANCE].display_name:
+            charts[SAMPLING_VARIANCE]["title"] += ", unreliable"
+    if "spectral_gap" in charts:
+        charts["spectral_gap"]["hint"] = f"higher mixes faster; {ZERO_GAP}"
     return charts
 
 

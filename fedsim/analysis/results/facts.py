@@ -6,11 +6,12 @@ A *caveat* yields sentences about one method. It is called for each metric that 
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import product
-from math import inf, isfinite
+from math import inf, isfinite, nan
 
 import numpy as np
 
@@ -18,13 +19,20 @@ from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.methods import Preparation
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
+from fedsim.analysis.results.run_set import RecordedRun
 from fedsim.analysis.results.x_axis import measure_spending
+from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.registry import MAIN_METRICS, get_metric_or_placeholder
 from fedsim.metrics.sampling_summary import get_section
 from fedsim.privacy.description import describe_units_of_epsilon
 
 GENERAL = ""
 NOT_TUNED = "Not tuned. For a fair comparison, add `tune: {budget: 24}` to the scenario."
+ZERO_GAP = (
+    "a gap of 0 means that the last `spectral_window` rounds did not connect all clients, for example because one was "
+    "absent throughout; the others may still mix, as isolated_fraction and consensus_distance show"
+)
 ROUNDING_ERROR = 1e-12
 
 Settings = Mapping[str, Results]
@@ -35,11 +43,67 @@ def _variance_estimate(results: Results, label: str, metric: str) -> Iterator[st
     for section in map(get_section, results.summaries[label]) if metric == SAMPLING_VARIANCE else ():
         if "missing" in section:
             yield f"sampling variance not measured: {section['missing']}"
+        elif "unreliable" in section:
+            yield f"the variance is unreliable and not ranked: {section['unreliable']}"
         elif any(word in str(section.get("assumes")) for word in ("treats", "noise")):
             yield f"the estimate of the variance {section['assumes']}"
 
 
-CAVEATS = (_variance_estimate,)
+def _collapsed_seeds(results: Results, label: str, metric: str) -> Iterator[str]:
+    if metric in MAIN_METRICS or (
+        re.fullmatch("test_.*|personal_.*_mean", metric) and get_metric_or_placeholder(metric).better
+    ):
+        curves, final = results.read_curves(metric, label), results.read_values(metric, label)
+        ends = {seed: (values[0] if rounds[0] == 0 else nan, final[seed]) for seed, (rounds, values) in curves.items()}
+        if text := describe_collapsed_seeds(metric, ends):
+            yield f"{results.get_title(metric)} {text}"
+
+
+def _limits_of_tuning(results: Results, label: str, metric: str) -> Iterator[str]:
+    if metric == GENERAL and (preparation := results.methods[label].preparation):
+        yield from (text.removesuffix(".") for text in preparation.caveats)
+
+
+def _list_gossip_runs(results: Results, label: str) -> list[RecordedRun]:
+    return [run for run in results.drawn[label].values() if run.row.strategy == "gossip"]
+
+
+def _starts_apart(results: Results, label: str) -> bool:
+    runs = _list_gossip_runs(results, label)
+    if runs and (curve := results.read_curve(runs[0], "consensus_distance")) and curve[0][0] == 0:
+        return bool(curve[1][0] > ROUNDING_ERROR)
+    return any(run.settings.get("strategy.initialisation") == "independent" for run in runs)
+
+
+def _gossip_start(results: Results, label: str, metric: str) -> Iterator[str]:
+    if (
+        metric == GENERAL
+        and _starts_apart(results, label)
+        and not all(_starts_apart(results, other) for other in results.groups)
+    ):
+        yield "each client has its own initial model; `initialisation: common` gives it that of the other methods"
+
+
+def _gossip_mean_model(results: Results, label: str, metric: str) -> Iterator[str]:
+    if metric.startswith("test_") and _list_gossip_runs(results, label):
+        own = "node_accuracy_mean" if results.runs.has_metric("test_accuracy") else "node_loss_mean"
+        yield f"test scores are those of the mean model, which no client holds; {own} scores their own models"
+
+
+def _zero_spectral_gap(results: Results, label: str, metric: str) -> Iterator[str]:
+    curves = results.read_curves(metric, label, drawn=True) if metric == "spectral_gap" else {}
+    if any((values < ROUNDING_ERROR).any() for _, values in curves.values()):
+        yield ZERO_GAP
+
+
+CAVEATS = (
+    _collapsed_seeds,
+    _gossip_mean_model,
+    _gossip_start,
+    _zero_spectral_gap,
+    _variance_estimate,
+    _limits_of_tuning,
+)
 
 
 def _format_mean(results: Results, label: str, metric: str) -> str:
@@ -84,6 +148,11 @@ def list_caveats(settings: Settings, *metrics: str) -> tuple[str, ...]:
         names = [name if len(own) == counts[name] else f"{name} in {'; '.join(own)}" for name, own in methods.items()]
         notes.append(f"{text[0].upper()}{text[1:]}." if counts.keys() == {*names} else f"{', '.join(names)}: {text}.")
     return (*notes, *(_describe_study(settings) if GENERAL in metrics else ()))
+
+
+def list_chart_caveats(settings: Settings, metric: str) -> tuple[str, ...]:
+    """Return a metric's caveats as the clauses of a figure's caption."""
+    return tuple(note.removesuffix(".") for note in list_caveats(settings, metric))
 
 
 def _describe_study(settings: Settings) -> Iterator[str]:

@@ -7,7 +7,7 @@ FedStale (β = 0.3). `facts.py` derives its caveats.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import chain, count
@@ -36,6 +36,7 @@ class Preparation:
     chosen_by: str = ""
     verdict: str = "not tuned"
     trials: tuple[Mapping[str, Any], ...] = ()
+    caveats: Sequence[str] = ()
 
     @classmethod
     def of(cls, label: str, strategy: Any, tuning: GridSearchResults | None) -> Preparation:
@@ -43,11 +44,12 @@ class Preparation:
         knows = strategy is not None and bool((strategy.rule or strategy).needs_probabilities())
         if tuning is None or label not in tuning.best_settings_by_method:
             return cls(knows)
+        tuning = tuning.of_method(label)
         verdict = tuning.get_verdict(label)
         if verdict == BUDGET_SPENT:
             verdict += f", at the edge of {', '.join(tuning.find_open_keys(label))}"
         trials = tuple(_describe_trial(point, tuning.metric) for point in tuning.rank_trials(label))
-        return cls(knows, tuning.selection_metric_text, verdict, trials)
+        return cls(knows, tuning.selection_metric_text, verdict, trials, tuning.caveats)
 
 
 def _describe_trial(point: TuningCandidateResult, metric: str) -> dict[str, Any]:

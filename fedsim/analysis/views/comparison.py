@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, choose_band
 from fedsim.analysis.results.digits import format_number
-from fedsim.analysis.results.facts import ANSWER_COLUMNS, GENERAL, list_caveats
+from fedsim.analysis.results.facts import ANSWER_COLUMNS, GENERAL, list_caveats, list_chart_caveats
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, Paired, compute_median_rounds_to_target
 from fedsim.analysis.results.x_axis import TRAFFIC_METRICS
@@ -260,8 +260,9 @@ def build_comparison_panels(comparison: Comparison) -> list[Chart]:
 
 def plot_metric(results: Results, metric: str, curves: Mapping[str, ConfidenceBand]) -> MetricSubplot:
     """Return the chart of one metric's curves, with its title and caveats."""
-    notes = tuple(note.removesuffix(".") for note in list_caveats({"": results}, metric))
-    return MetricSubplot(results.get_curve_title(metric), curves, metric, notes=notes)
+    return MetricSubplot(
+        results.get_curve_title(metric), curves, metric, notes=list_chart_caveats({"": results}, metric)
+    )
 
 
 def arrange_panels(

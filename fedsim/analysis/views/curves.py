@@ -15,6 +15,7 @@ import numpy as np
 from fedsim.analysis.render import figures
 from fedsim.analysis.render.html import page
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, choose_band, compute_confidence_band
+from fedsim.analysis.results.facts import list_chart_caveats
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.measures import Measure
 from fedsim.analysis.results.run_grouping import find_common_scenario_name
@@ -233,6 +234,10 @@ class MetricCurvesFigure:
             averaged = Measure(self.runs, metric, self.config.smooth).description if self._x_key else AVERAGED
             averaged = averaged.removeprefix("as the ")
         notes = self._describe_stand_ins(metric, {label for subplot in subplots for label in subplot.curves})
+        if self._x_key is None:
+            panels = self._runs_by_panel.items()
+            settings = {", ".join(at): Results.from_names(self.runs, runs, self.config.smooth) for at, runs in panels}
+            notes += list_chart_caveats(settings, metric)
         return [replace(subplot, x=self._x_options, y=y, averaged=averaged, notes=notes) for subplot in subplots]
 
     def _describe_stand_ins(self, metric: str, drawn: set[str]) -> tuple[str, ...]:
