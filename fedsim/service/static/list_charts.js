@@ -22,7 +22,7 @@ export function listCharts(view, change, maxRuns, onStyles) {
   const node = h("div", { className: "panels overview", hidden: true }, Object.values(charts).map((chart) => chart.node));
 
   function curveChart(title, slot, log) {
-    const curves = () => latest.curves.map(({ label, style, bands, standsIn }) => (slot === "variance" && standsIn ? { label: `${label} (consensus distance)`, style, ...bands.consensus_distance } : { label, style, ...bands[latest[slot].name] }));
+    const curves = () => latest.curves.map(({ label, style, bands }) => ({ label, style, ...bands[latest[slot].name] }));
     const rows = () => [["group", "round", "mean", "low", "high"], ...curves().flatMap((c) => c.round.map((round, k) => [c.label, round, c.mean[k], c.low[k], c.high[k]]))];
     return new Chart({ title, log, file: `fedsim-${title.toLowerCase()}`, rows, hasOutsideLegend: true }, () => {
       const format = valueFormat(latest[slot].percent);
@@ -74,15 +74,14 @@ export function listCharts(view, change, maxRuns, onStyles) {
       replies.set(name, earlier.get(name) ?? fetchJson(path));
       return (await replies.get(name)).content;
     };
-    // Gossip has no sampling variance, and shows its consensus distance in that place.
-    const metric = [metrics.y.name, metrics.variance.name, ...(metrics.variance.averaged ? ["consensus_distance"] : [])];
+    const metric = [metrics.y.name, metrics.variance.name];
     const [styles, blocks, ...bands] = await Promise.all([
       read(`/api/groups/styles?${buildQuery({ run: groups.map((group) => group.runs[0].id) })}`),
       read(`/api/runs/${encodeURIComponent(run.id)}/participation?rows=100&columns=200`, run.version),
       ...groups.map((group) => read(`/api/groups/curves?${buildQuery({ run: group.runs.map(({ id }) => id), metric })}`, group.version)),
     ]);
     if (key !== shownKey) return;
-    const curves = groups.map(({ label, runs }, k) => ({ label, style: styles[runs[0].id] ?? k, bands: bands[k], standsIn: metrics.variance.averaged && bands[k].consensus_distance.round.length > 0 }));
+    const curves = groups.map(({ label, runs }, k) => ({ label, style: styles[runs[0].id] ?? k, bands: bands[k] }));
     Object.assign(latest, metrics, { blocks, curves });
     onStyles(styles);
     charts.clients.hint.textContent = blocks.share.length ? "which clients took part when" : "This run has recorded no participants.";
