@@ -9,6 +9,7 @@ from typing import Protocol
 
 from fedsim.analysis.run_result import RunResult
 from fedsim.scenario.sections import get_requested_device
+from fedsim.study.cards.progress import Progress
 from fedsim.study.copied_runs import copy_finished_runs
 from fedsim.study.forking import count_worker_processes
 from fedsim.study.run_execution import (
@@ -36,7 +37,8 @@ class Journal(Protocol):
 class StudyRunner:
     """A study's folder and its execution options, which `compare` and `run_study_jobs` describe.
 
-    With `copies`, a run that another study has finished is copied instead of trained.
+    With `copies`, a run that another study has finished is copied instead of trained. A `progress` replaces the
+    messages about each batch of runs.
     """
 
     folder: Path
@@ -49,6 +51,7 @@ class StudyRunner:
     allow_in_process: bool = True
     preload: Sequence[str] = ()
     journal: Journal | None = None
+    progress: Progress | None = None
 
     def run(
         self,
@@ -72,11 +75,17 @@ class StudyRunner:
                     results[index] = recalled
                     del jobs[index]
         on_start(dict(results), jobs)
+        if self.progress is not None:
+            self.progress.skip(sum(plan[index].scenario.rounds for index in results))
+            for job in jobs.values():
+                self.progress.add(job.folder, job.scenario.rounds, resumes=not job.overwrite)
 
         def record(index: int, outcome: RunResult) -> None:
             results[index] = replace(outcome, rerun_reason=reasons[index])
             if self.journal is not None:
                 self.journal.note(plan[index], outcome)
+            if self.progress is not None:
+                self.progress.finish(outcome.folder)
             on_result(index, results[index])
 
         run_study_jobs(
@@ -87,7 +96,7 @@ class StudyRunner:
             on_result=record,
             allow_in_process=self.allow_in_process,
             preload=self.preload,
-            on_progress=self.on_progress,
+            on_progress=self.on_progress if self.progress is None else None,
         )
         return [results[index] for index in range(len(plan))]
 
@@ -98,6 +107,11 @@ class StudyRunner:
             return self
         count = count_worker_processes(self.parallel, sum(run.scenario.rounds for run in runs), trains_in_process=True)
         return replace(self, parallel=count, allow_in_process=False) if count > 1 else self
+
+    def announce(self, runs: Sequence[PlannedRun]) -> None:
+        """Tell the progress which runs are still to come."""
+        if self.progress is not None:
+            self.progress.expect(sum(run.scenario.rounds for run in runs))
 
     def report(self, text: str) -> None:
         """Send a progress message, unless the study is quiet."""

@@ -1,4 +1,4 @@
-"""Report how far a card is, and how long the rest will take."""
+"""Report how far a card or a comparison is, and how long the rest will take."""
 
 from __future__ import annotations
 
@@ -16,12 +16,21 @@ INTERVAL_S = 20.0
 class Progress:
     """Counts the rounds in the folders of the runs, which other processes write. All rounds count equally."""
 
-    def __init__(self, report: Callable[[str], None], rounds: int) -> None:
+    def __init__(self, report: Callable[[str], None], rounds: int, interval_s: float = INTERVAL_S) -> None:
+        self._interval_s = interval_s
         self._report = report
         self._planned = rounds
         self._began = monotonic()
         self._expected: dict[Path, range] = {}
         self._finished: set[Path] = set()
+
+    def expect(self, rounds: int) -> None:
+        """Expect this many rounds beyond those of the runs that were added."""
+        self._planned = rounds + sum(map(len, self._expected.values()))
+
+    def skip(self, rounds: int) -> None:
+        """Stop expecting the rounds of a run that had finished before."""
+        self._planned -= rounds
 
     def add(self, folder: Path, rounds: int, *, resumes: bool) -> None:
         """Watch a run that is about to be trained."""
@@ -39,7 +48,7 @@ class Progress:
         expected = dict(self._expected)
         done = 0
         for folder, rounds in expected.items():
-            count = _count_rounds(folder)
+            count = 0 if folder in self._finished else _count_rounds(folder)
             # A whole run that has not been reported as finished is an earlier one, which will be overwritten.
             done += len(rounds) if folder in self._finished else (count - rounds.start) * (count in rounds)
         total = max(self._planned, sum(map(len, expected.values())))
@@ -54,7 +63,7 @@ class Progress:
         ended = Event()
 
         def repeat() -> None:
-            while not ended.wait(INTERVAL_S):
+            while not ended.wait(self._interval_s):
                 self.report()
 
         thread = Thread(target=repeat, name="fedsim-progress", daemon=True)
