@@ -39,10 +39,10 @@ def test_tables_show_means_paired_differences_and_rounds_to_target(
     assert lines[0].startswith("seed 3  fedavg  completed  test loss ")
     assert len([line for line in lines if line.startswith("seed ")]) == 9
     table = lines.index("test loss (last round; lower is better)")
-    assert " ".join(lines[table + 1].split()) == "mean ± 95 % CI difference to fedavg p p (Holm)"
-    assert lines[table + 2].split()[0] == "fedavg"
+    assert " ".join(lines[table + 1].split()) == "mean ± 95 % CI difference to FedAvg p p (Holm)"
+    assert lines[table + 2].split()[0] == "FedAvg"
     assert lines[table + 2].endswith("baseline")
-    assert lines[table + 3].split()[0] == "fedstale:beta=0.3"
+    assert lines[table + 3].startswith("  FedStale (β = 0.3)")
     assert any(line.startswith("rounds until distance to the optimum is at most 0.5") for line in lines)
     assert any(line.startswith("spread of client updates") for line in lines)
 
@@ -51,7 +51,7 @@ def test_compare_defaults_to_the_strategies_in_the_file(
     scenario: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["compare", scenario, "--seeds", "1", "--out", str(tmp_path / "all"), "--baseline", "mifa"]) == 0
-    assert "difference to mifa" in capsys.readouterr().out
+    assert "difference to MIFA" in capsys.readouterr().out
 
 
 def test_repeated_compare_reuses_finished_runs(
@@ -75,7 +75,7 @@ def test_the_exit_code_is_that_of_the_worst_run(
     assert main([*command, "--out", str(tmp_path / "all")]) == 6
     printed = capsys.readouterr()
     assert printed.err.startswith("fedavg:server_lr=1e+30, seed 3: diverged: ")
-    assert "mifa" in printed.out
+    assert "MIFA" in printed.out
 
 
 @pytest.mark.parametrize(

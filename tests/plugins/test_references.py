@@ -110,7 +110,7 @@ def test_module_is_imported_once_and_equal_file_names_do_not_collide(project: Pa
 def test_compare_takes_references_with_options(project: Path, capsys: pytest.CaptureFixture[str]) -> None:
     chosen = "fedavg,./rule.py:Fading:fade=0.2,./rule.py:Fading"
     assert main(["compare", "s.yaml", "--strategies", chosen, "--seeds", "1", "--out", "c", "--quiet"]) == 0
-    assert "./rule.py:Fading:fade=0.2" in capsys.readouterr().out
+    assert "Fading (fade = 0.2)" in capsys.readouterr().out
     (project / "rule.py").write_text((project / "rule.py").read_text().replace("1 + self", "2 + self"))
     assert main(["compare", "s.yaml", "--strategies", chosen, "--seeds", "1", "--out", "c", "--quiet"]) == 0
     assert f": strategy.name: {project / 'rule.py'}" in capsys.readouterr().err
