@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedsim.analysis.paired_statistics import paired_difference
-from fedsim.analysis.results import Results
-from fedsim.analysis.run_grouping import flatten_yaml
-from fedsim.analysis.run_set import RunSet
-from fedsim.analysis.run_sources import describe_run
+from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.paired_statistics import paired_difference
+from fedsim.analysis.results.run_grouping import flatten_yaml
+from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.results.run_sources import describe_run
 from fedsim.metrics import RoundDone, RunEnded
 from fedsim.service.curve_downsampling import select_downsampled_indices
 from fedsim.store.database import Store

@@ -12,8 +12,8 @@ from sklearn.metrics import adjusted_rand_score
 
 import fedsim
 from fedsim.analysis.frames import open_database_for_reading
-from fedsim.analysis.paired_statistics import paired_difference
 from fedsim.analysis.pictures.client_clusters import draw_client_clusters, read_cluster_assignments
+from fedsim.analysis.results.paired_statistics import paired_difference
 from fedsim.core import ScenarioError
 from fedsim.engine.run.run import resume
 from fedsim.optimizers.schedules.linear import Linear

@@ -106,13 +106,14 @@ CAVEATS = (
 )
 
 
-def _format_mean(results: Results, label: str, metric: str) -> str:
+def format_mean(results: Results, label: str, metric: str) -> str:
+    """Return a method's mean of a metric over its seeds, or "" if it has none."""
     mean = compute_t_confidence_interval([*results.read_values(metric, label).values()]).mean
     return choose_digits(mean, metric).format(mean) if isfinite(mean) else ""
 
 
 def _variance(results: Results, label: str) -> str:
-    return _format_mean(results, label, SAMPLING_VARIANCE) if results.describe_averaging(SAMPLING_VARIANCE) else ""
+    return format_mean(results, label, SAMPLING_VARIANCE) if results.describe_averaging(SAMPLING_VARIANCE) else ""
 
 
 def _megabytes(results: Results, label: str) -> str:
@@ -126,8 +127,8 @@ def _verdict(results: Results, label: str) -> str:
 
 
 ANSWER_COLUMNS: dict[str, Callable[[Results, str], str]] = {
-    "attack success": partial(_format_mean, metric="attack_success_rate"),
-    "epsilon": partial(_format_mean, metric="dp_epsilon"),
+    "attack success": partial(format_mean, metric="attack_success_rate"),
+    "epsilon": partial(format_mean, metric="dp_epsilon"),
     "variance": _variance,
     "MB sent": _megabytes,
     "tuning": _verdict,

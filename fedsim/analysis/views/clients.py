@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
+from fedsim.analysis.results.facts import format_mean
 from fedsim.analysis.results.grouped import Results, Summaries
 from fedsim.analysis.results.vectors import read_client_scores
 from fedsim.analysis.views.chart import MetricSubplot
@@ -130,8 +131,25 @@ def build_client_panels(results: Results, band: str) -> list[MetricSubplot]:
     return panels + _plot("epsilon against p_i", "dp_epsilon", axis, points, band)
 
 
+def build_group_tables(results: Results) -> Iterator[Table]:
+    """Yield the table of each method's results in each named group of clients, if the runs have groups."""
+    tagged = (name.partition(".") for name in results.runs.metrics if name.startswith("group_"))
+    metrics = dict.fromkeys(base for base, dot, _ in tagged if dot)
+    rows = []
+    for label, runs in results.drawn.items():
+        sections = [run.get_summary_section("groups") for run in runs.values()]
+        for group in dict.fromkeys(name for section in sections for name in section):
+            target = np.mean([section[group]["target_weight"] for section in sections if group in section])
+            means = (format_mean(results, label, f"{metric}.{group}") for metric in metrics)
+            rows.append((results.titles[label], group, *means, f"{target:.3f}"))
+    if rows:
+        header = ("", "group", *(name.removeprefix("group_").replace("_", " ") for name in metrics), "target weight")
+        yield Table("By group (mean over seeds)", header, tuple(rows), stub=2)
+
+
 def build_client_tables(results: Results) -> Iterator[Table]:
-    """Yield what each epsilon means, and the final metrics by tenth of p_i as means over the seeds."""
+    """Yield the results by group, what each epsilon means, and the final metrics by tenth of p_i."""
+    yield from build_group_tables(results)
     summaries = {results.titles[label]: runs for label, runs in results.summaries.items()}
     rows = []
     for method, runs in summaries.items():
