@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fedsim.cli.options import (
+    ComparedSeedsOption,
     DeviceOption,
     LanesOption,
     OverwriteStudyOption,
     ParallelOption,
     ScenarioArgument,
-    SeedsOption,
     SetOption,
     collect_scenario_overrides,
 )
@@ -50,7 +50,7 @@ def compare(
             metavar="NAME:KEY=VALUE,...", help="Also compare the scenario with these keys changed; may be repeated."
         ),
     ] = None,
-    seeds: SeedsOption = "5",
+    seeds: ComparedSeedsOption = None,
     tune: Annotated[
         list[str] | None,
         typer.Option(
@@ -107,8 +107,9 @@ def compare(
     fedsim compare mine.yaml --strategies fedavg,fedstale:beta=0.5 --seeds 3 --set rounds=20
     """
     from fedsim.study import forking
+    from fedsim.study.seeds import DEFAULT_SEEDS, choose_seeds, parse_seeds
 
-    with forking.prestart_fork_server(seeds, parallel):
+    with forking.prestart_fork_server(seeds or str(DEFAULT_SEEDS), parallel):
         from fedsim.study.personalization_variants import add_personalization_variants
         from fedsim.study.strategy_lists import append_scenario_variants, load_scenario_with_strategies
 
@@ -128,9 +129,7 @@ def compare(
             else (),
         )
 
-    from fedsim.study.seeds import parse_seeds, resolve_seeds
-
-    seed_list = resolve_seeds(parse_seeds(seeds), loaded.seed)
+    seed_list = choose_seeds(loaded, None if seeds is None else parse_seeds(seeds))
     is_serial = loaded.engine.kind in ("auto", "serial") and not getattr(loaded.engine, "address", None)
     num_settings = max(1, len(loaded.origin.settings if loaded.origin is not None else ()))
     runs_per_method = len(seed_list) + ((loaded.tune is not None and loaded.tune.budget) or 0)
