@@ -442,9 +442,9 @@ class Comparison:
 
     def plot(self) -> Figure:
         """Return a matplotlib figure of each strategy's learning curves and paired differences to the baseline."""
-        from fedsim.analysis.notebook import plot
+        from fedsim.analysis.render.layout import draw_screen_figure
 
-        return plot(self.name, name_methods(self.panels, self._results.methods))
+        return draw_screen_figure(self.name, name_methods(self.panels, self._results.methods))
 
     def __repr__(self) -> str:
         return f"Comparison({self.name}: {', '.join(self.labels)}; {len(self.seeds)} seeds; {self.folder})"

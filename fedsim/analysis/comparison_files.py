@@ -7,23 +7,22 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from fedsim.analysis.comparison import Comparison
-from fedsim.analysis.pictures.tuning import PICTURE_FILE, draw_tuning
 from fedsim.analysis.render import figures
+from fedsim.analysis.render.figures import render_panels_png
 from fedsim.analysis.render.html import HtmlReportSection, page
 from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.render.markdown import render_markdown
 from fedsim.analysis.render.text import render_csv
 from fedsim.analysis.results.methods import add_setting
-from fedsim.analysis.tuning import TUNING_FILE
-from fedsim.analysis.views.chart import name_methods, render_panels_png
+from fedsim.analysis.tuning import TUNING_FILE, GridSearchResults
+from fedsim.analysis.views.chart import name_methods
 from fedsim.analysis.views.comparison import build_answer, build_details, build_paper_frame, build_paper_table
-from fedsim.analysis.views.tuning import build_trials_table
+from fedsim.analysis.views.tuning import build_trials_table, chart_trials
 from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write
-from fedsim.system.terminal import escape_control_characters
 
 CSV_FILE, JSON_FILE, PNG_FILE, HTML_FILE = "comparison.csv", "comparison.json", "comparison.png", "comparison.html"
-PDF_FILE = "comparison.pdf"
+PDF_FILE, PICTURE_FILE = "comparison.pdf", "tuning.png"
 TEX_FILE, MARKDOWN_FILE, TABLE_CSV_FILE = "table.tex", "table.md", "table.csv"
 REPORT_LIBRARIES = ("pandas", "scipy.stats", "matplotlib.backends.backend_pdf")
 """The libraries needed to write the files. Importing them takes as long as writing, so callers may preload them."""
@@ -49,7 +48,7 @@ def write_comparison_files(comparison: Comparison) -> None:
         tables[TUNING_FILE] = render_csv(comparison.tuning.frame)
     write_files(comparison.folder, tables)
     title, panels = (
-        escape_control_characters(comparison.name),
+        comparison.name,
         name_methods(comparison.panels, comparison._results.methods),
     )
     sections = [*map(HtmlReportSection.from_table, [build_answer(comparison), *build_details(comparison)])]
@@ -77,3 +76,8 @@ def write_tuning_report(folder: Path, comparisons: Mapping[str, Comparison]) -> 
     picture = draw_tuning(searches)
     atomic_write(folder / PICTURE_FILE, picture)
     return [HtmlReportSection.from_picture("Trials", "The validation score of each trial", picture), *trials]
+
+
+def draw_tuning(searches: Mapping[str, tuple[GridSearchResults, str]]) -> bytes:
+    """Return a PNG with a panel for each (results, method's label), by title."""
+    return figures.render_panels_png("", [chart_trials(name, *search) for name, search in searches.items()])

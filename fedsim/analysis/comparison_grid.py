@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 
 from fedsim.analysis.comparison import ComparedRun, Comparison
 from fedsim.analysis.comparison_files import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
-from fedsim.analysis.publish import FORMATS
+from fedsim.analysis.publish import FORMATS, draw_figure, write_study_figure
 from fedsim.analysis.results.main_table import MainTable, TableOptions, build_table
 from fedsim.analysis.results.run_set import RunSet, is_fraction
 from fedsim.analysis.results.run_sources import read_run_folders
-from fedsim.analysis.views.curves import MetricCurvesFigure, write_study_figure
+from fedsim.analysis.views.curves import MetricCurvesFigure
 from fedsim.analysis.views.main_table import to_frame
 from fedsim.core import ScenarioError
 from fedsim.scenario.figure import Figure
@@ -78,7 +78,7 @@ class ComparisonGrid:
     def plot(self) -> matplotlib.figure.Figure:
         """Return a Matplotlib figure with the learning curves of each setting."""
         rows = tuple(run.row for run in self._runs.runs)
-        return MetricCurvesFigure(None, rows, self._figure_options).draw()
+        return draw_figure(MetricCurvesFigure(None, rows, self._figure_options))
 
     def __repr__(self) -> str:
         return f"ComparisonGrid({self.name}: {len(self.comparisons)} settings; {self.folder})"

@@ -2,50 +2,23 @@
 
 from __future__ import annotations
 
-import io
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from matplotlib import rc_context
-from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
 from fedsim.analysis.render.html import render_html
+from fedsim.analysis.render.layout import draw_screen_figure
 from fedsim.analysis.results.confidence_bands import compute_confidence_band
-from fedsim.analysis.views.chart import Chart, MetricSubplot, draw_panel_grid
+from fedsim.analysis.views.chart import Chart, MetricSubplot
 from fedsim.analysis.views.table import Table
 from fedsim.metrics.declarations import read_declaration, select_metrics
 from fedsim.metrics.registry import MAIN_METRICS, format_unit, get_display_name, get_metric_bounds
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
-from fedsim.system.plot_style import STYLE
-from fedsim.system.terminal import escape_control_characters
 
 if TYPE_CHECKING:
     import pandas as pd
-
-
-class NotebookFigure(Figure):
-    """A matplotlib figure that a Jupyter notebook displays without pyplot."""
-
-    def savefig(self, *args: Any, **kwargs: Any) -> None:
-        """Save the figure with embedded TrueType fonts, which submission systems require."""
-        with rc_context({"pdf.fonttype": 42, "text.parse_math": False}):
-            super().savefig(*args, **kwargs)
-
-    def _repr_png_(self) -> bytes:
-        file = io.BytesIO()
-        with rc_context(STYLE):
-            self.savefig(file, format="png", dpi=110)
-        return file.getvalue()
-
-
-def plot(title: str, panels: Sequence[Chart]) -> Figure:
-    """Return a matplotlib figure with the given subplots, for a notebook. It is not registered with pyplot."""
-    figure = NotebookFigure()
-    FigureCanvasAgg(figure)
-    draw_panel_grid(figure, escape_control_characters(title), panels)
-    return figure
 
 
 def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
@@ -64,7 +37,7 @@ def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
         if len(curve.rounds):
             curves = {str(summary.get("strategy", "")): curve}
             panels.append(MetricSubplot(get_display_name(metric, define(metric)), curves, metric))
-    return plot(str(summary.get("name", "")), panels)
+    return draw_screen_figure(str(summary.get("name", "")), panels)
 
 
 def render_run_html(run: str, folder: str, summary: Mapping[str, Any]) -> str:

@@ -8,15 +8,19 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
+from fedsim.analysis.render import figures
+from fedsim.analysis.render.html import page
 from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.render.markdown import render_markdown
 from fedsim.analysis.render.text import render_csv, render_text
 from fedsim.analysis.results.main_table import MainTable, TableOptions, build_table
 from fedsim.analysis.results.run_set import RunSet
-from fedsim.analysis.results.run_sources import load_scenario_argument, open_runs
-from fedsim.analysis.views.curves import FIGURE_FORMATS, FigureFormat, MetricCurvesFigure
+from fedsim.analysis.results.run_sources import load_scenario_argument, open_runs, read_run_folders
+from fedsim.analysis.run_result import RunResult
+from fedsim.analysis.views.chart import MetricSubplot
+from fedsim.analysis.views.curves import MetricCurvesFigure
 from fedsim.analysis.views.main_table import tabulate, to_flat_frame, to_frame
 from fedsim.core import ScenarioError
 from fedsim.scenario.figure import BANDS, WIDTHS, Figure
@@ -26,6 +30,9 @@ if TYPE_CHECKING:
     import matplotlib.figure
 
 log = logging.getLogger(__name__)
+FigureFormat = Literal["pdf", "svg", "png", "html"]
+FIGURE_FORMATS: tuple[FigureFormat, ...] = ("pdf", "svg", "png", "html")
+FIGURE_FILE = "figure.pdf"
 Names = str | Sequence[str] | None
 FORMATS: dict[str, Callable[[MainTable], str]] = {
     "latex": lambda table: render_latex(tabulate(table)),
@@ -175,10 +182,10 @@ def figure(
     labels = {"title": title, "xlabel": xlabel, "ylabel": ylabel}
     with open_figure(runs, where, store, {**options, **labels, "xlim": xlim, "ylim": ylim}) as curves:
         if out is not None and kind is not None:
-            atomic_write(Path(out), curves.render(kind))
+            atomic_write(Path(out), render_figure(curves, kind))
         if curves.excluded_runs_note:
             log.warning("excluded runs: %s", curves.excluded_runs_note)
-        return curves.draw()
+        return draw_figure(curves)
 
 
 def choose_format(name: str | None, out: Path | None) -> str:
@@ -221,6 +228,35 @@ def open_figure(
         raise ScenarioError("\n".join(problems))
     with open_runs(arguments, store, scenario) as (database, found):
         yield MetricCurvesFigure(database, tuple(found), config, _list_wanted_values(where))
+
+
+def render_figure(curves: MetricCurvesFigure, kind: FigureFormat, only: MetricSubplot | None = None) -> bytes:
+    """Return a figure, or `only` one of its subplots, as a file. PDF and SVG figures are sized for a paper."""
+    config, panels = curves.config, curves.panels if only is None else [only]
+    if kind == "png":
+        return figures.render_panels_png(curves.title, panels)
+    if kind != "html":
+        return figures.render_vector_figure(curves.title, panels, kind, config.width, config.title)
+    given = [f"--{name}" for name in ("xlim", "ylim", "ylabel") if getattr(config, name) is not None]
+    if given := given + ["a setting as --x"] * bool(panels[0].x.ticks):
+        raise ScenarioError(f"--out: an HTML figure does not support {given[0]}; write a .pdf, .svg or .png")
+    return page(curves.title, panels).encode()
+
+
+def draw_figure(curves: MetricCurvesFigure) -> matplotlib.figure.Figure:
+    """Return the figure as `render_figure` writes it to a PDF."""
+    from fedsim.analysis.render.layout import draw_paper_figure
+
+    return draw_paper_figure(curves.panels, curves.config.width, curves.config.title)
+
+
+def write_study_figure(folder: Path, runs: Iterable[RunResult], config: Figure) -> None:
+    """Plot the metric curves of a comparison or sweep to figure.pdf. Log a warning if no run has a requested metric."""
+    rows = tuple(read_run_folders(run.folder for run in runs))
+    try:
+        atomic_write(folder / FIGURE_FILE, render_figure(MetricCurvesFigure(None, rows, config), "pdf"))
+    except ScenarioError as error:  # Training has finished, so this should not fail the command.
+        log.warning("%s was not written: %s", FIGURE_FILE, error)
 
 
 def _split_names(names: Names) -> tuple[str, ...] | None:

@@ -6,46 +6,36 @@ and paired differences, as a figure for a paper.
 
 from __future__ import annotations
 
-import io
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from html import escape
-from typing import Any, Literal
+from typing import Literal
 
-import numpy as np
-
-from fedsim.analysis.pictures.canvas import DPI, create_figure, render_png
-from fedsim.analysis.pictures.client_clusters import draw_client_clusters, read_cluster_assignments
-from fedsim.analysis.pictures.client_graph import draw_client_graphs
-from fedsim.analysis.pictures.heat_maps import draw_participation_heat_maps
 from fedsim.analysis.render import figures
+from fedsim.analysis.render.figures import render_panels_png, render_sheet
 from fedsim.analysis.render.html import HtmlReportSection, page
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_confidence_band
 from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.facts import GENERAL, list_caveats
 from fedsim.analysis.results.grouped import Results, reduce_curve
-from fedsim.analysis.results.participation import compute_participation_grid
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, find_common_scenario_name, flatten_yaml
 from fedsim.analysis.results.run_set import RunSet
-from fedsim.analysis.results.vectors import read_client_graph
+from fedsim.analysis.results.vectors import read_cluster_assignments
 from fedsim.analysis.views.budgets import build_budget_curves, list_budget_tables
-from fedsim.analysis.views.chart import Chart, MetricSubplot, name_methods, render_panels_png
+from fedsim.analysis.views.chart import Chart, MetricSubplot, name_methods
 from fedsim.analysis.views.clients import build_client_tables
 from fedsim.analysis.views.comparison import arrange_panels, build_metric_table, plot_metric
+from fedsim.analysis.views.run import MAX_HEAT_MAPS, chart_clusters, chart_graphs, chart_participation
 from fedsim.analysis.views.table import Table
 from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import get_display_name
 from fedsim.store.database import RunRow, Store
-from fedsim.system.terminal import escape_control_characters
 
 TWO_PANEL_WIDTH = 10.8
 """The width of a two-panel figure in a PNG report, in inches."""
-MAX_HEAT_MAPS = 4
-"""The maximum number of participation or cluster heat maps in a report."""
-MAX_GRAPHS = 8
 
 
 @dataclass(frozen=True)
@@ -64,10 +54,6 @@ class Report:
         """The report's runs, grouped in the order in which they began."""
         runs = RunSet(self.store, sorted(self.rows, key=lambda row: row.started))
         return Results.from_repeats(runs, f"{find_common_scenario_name(row.name for row in self.rows)}: ")
-
-    @cached_property
-    def _first_runs(self) -> dict[str, RunRow]:
-        return {self.results.titles[label]: runs[min(runs)].row for label, runs in self.results.drawn.items()}
 
     @cached_property
     def reported_metrics(self) -> list[tuple[str, str]]:
@@ -175,54 +161,27 @@ class Report:
         counts = Counter(item for row in self.rows for item in row.versions.items())
         return Table("Versions", ("", "version", "runs"), tuple((*item, str(n)) for item, n in counts.items()))
 
-    def draw_participation(self, width: float = TWO_PANEL_WIDTH) -> bytes | None:
-        """Return a PNG heat map of which clients took part in which rounds, or None if that was not recorded.
-
-        The image shows the run with the first seed of each scenario in the report.
-        """
-        grids: list[tuple[str, dict[str, Any]]] = []
-        for label, row in self._first_runs.items():
-            grid = compute_participation_grid(
-                self.store, row.run, row.num_clients, first=1, last=10**9, rows=100, columns=240
-            )
-            if grid["share"] and grid not in [other for _, other in grids]:
-                grids.append((label, grid))
-        if not grids:
-            return None
-        is_single = len(grids) == 1
-        return draw_participation_heat_maps(
-            [("" if is_single else label, grid) for label, grid in grids[:MAX_HEAT_MAPS]], width
+    def draw_pictures(self) -> dict[str, bytes]:
+        """Return PNGs of each scenario's first seed by title, as far as the runs have recorded their content."""
+        runs = {self.results.titles[label]: seeds[min(seeds)].row for label, seeds in self.results.drawn.items()}
+        found = [(name, own) for name, row in runs.items() if (own := read_cluster_assignments(self.store, row.run))]
+        pictures = (
+            ("Participation", 1, chart_participation(self.store, runs)),
+            ("Cluster membership", 2, [chart for run in found[:MAX_HEAT_MAPS] for chart in chart_clusters(*run)]),
+            ("Communication graph", 2, [*chart_graphs(self.store, runs)]),
         )
-
-    def draw_client_clusters(self, width: float = TWO_PANEL_WIDTH) -> bytes | None:
-        """Return a PNG that shows each client's cluster over the rounds of clustered federated learning.
-
-        It shows the first seed of each scenario. The result is None if no run clusters its clients.
-        """
-        runs = {label: row.run for label, row in self._first_runs.items()}
-        drawn = [
-            (label, assignments)
-            for label, run in runs.items()
-            if (assignments := read_cluster_assignments(self.store, run)) is not None
-        ]
-        return draw_client_clusters(drawn[:MAX_HEAT_MAPS], width) if drawn else None
-
-    def draw_client_graphs(self, width: float = TWO_PANEL_WIDTH) -> bytes | None:
-        """Return a PNG of the communication graph in the first seed of each gossip scenario, or None."""
-        runs = {label: row.run for label, row in self._first_runs.items()}
-        graphs = [(label, graph) for label, run in runs.items() if (graph := read_client_graph(self.store, run))]
-        return draw_client_graphs(graphs[:MAX_GRAPHS], width) if graphs else None
+        return {
+            title: render_panels_png("", charts, min(columns, len(charts)), TWO_PANEL_WIDTH)
+            for title, columns, charts in pictures
+            if charts
+        }
 
     def to_html(self) -> str:
         """Return the report as a self-contained HTML page."""
         label, (first, *_) = next(iter(self.results.groups.items()))
         sections = [HtmlReportSection.from_table(table) for table in self.tables]
-        pictures = (
-            ("Participation", "Clients by rounds; dark cells mark participation", self.draw_participation()),
-            ("Cluster membership", "Clients by rounds, colored by cluster", self.draw_client_clusters()),
-            ("Communication graph", "Clients and their links, colored by test score", self.draw_client_graphs()),
-        )
-        sections += [HtmlReportSection.from_picture(title, text, png) for title, text, png in pictures if png]
+        for title, png in self.draw_pictures().items():
+            sections.append(HtmlReportSection.from_picture(title, f"{title} of each client", png))
         text = f"<pre>{escape(first.row.scenario)}</pre>"
         sections += [
             HtmlReportSection.from_table(table, folded=True)
@@ -235,24 +194,13 @@ class Report:
         """Return the report's metric curves and differences to the baseline as a PDF or SVG figure for a paper."""
         if not self.panels:
             raise ScenarioError("the selected runs have no metrics to plot yet; wait for their first evaluation")
-        return figures.render_vector_figure(escape_control_characters(self.title), self._named_panels, kind)
+        return figures.render_vector_figure(self.title, self._named_panels, kind)
 
     def to_png(self) -> bytes:
         """Return the report as one PNG with the curves, participation, tables and provenance."""
-        pictures = [render_panels_png(escape_control_characters(self.title), self._named_panels)] if self.panels else []
-        width = _read_png_width(pictures[0]) if pictures else TWO_PANEL_WIDTH
-        others = [
-            picture
-            for picture in (
-                self.draw_participation(width),
-                self.draw_client_clusters(width),
-                self.draw_client_graphs(width),
-            )
-            if picture is not None
-        ]
-        right = [*self.tables, self.provenance_table] if width > TWO_PANEL_WIDTH else [self.provenance_table]
-        left = [self.settings_table] if width > TWO_PANEL_WIDTH else [self.settings_table, *self.tables]
-        return _stack_pngs_vertically([*pictures, *others, _draw_tables(left, right, width)])
+        curves = [render_panels_png(self.title, self._named_panels, 2)] if self.panels else []
+        tables = [self.settings_table, *self.tables, self.provenance_table]
+        return render_sheet([*curves, *self.draw_pictures().values()], tables, TWO_PANEL_WIDTH)
 
 
 def build_report(store: Store, rows: Sequence[RunRow], title: str | None = None) -> Report:
@@ -266,59 +214,3 @@ def build_report(store: Store, rows: Sequence[RunRow], title: str | None = None)
 
 def _truncate_text(text: str, max_length: int = 48) -> str:
     return text if len(text) <= max_length else text[: max_length - 1] + "…"
-
-
-def _draw_tables(left: Sequence[Table], right: Sequence[Table], width: float) -> bytes:
-    """Draw a report's result tables as text in a PNG image, in two columns if they fit."""
-    longest = max((len(line) for line, title in _list_table_lines(left) if not title), default=0)
-    beside = width > TWO_PANEL_WIDTH and 0.2 + CHARACTER_WIDTH * longest < SECOND_COLUMN_START * width
-    columns = [_list_table_lines(left), _list_table_lines(right)] if beside else [_list_table_lines([*left, *right])]
-    height = LINE_HEIGHT * max(map(len, columns)) + 0.2
-    figure = create_figure(width, height)
-    for column, lines in enumerate(columns):
-        for row, (text, bold) in enumerate(lines):
-            figure.text(
-                (0.2 + SECOND_COLUMN_START * column * width) / width,
-                1 - (0.15 + LINE_HEIGHT * row) / height,
-                text,
-                parse_math=False,
-                ha="left",
-                va="top",
-                fontsize=10.5 if bold else 7.8,
-                fontweight="bold" if bold else "normal",
-                family="sans-serif" if bold else "monospace",
-            )
-    return render_png(figure)
-
-
-LINE_HEIGHT, CHARACTER_WIDTH = 0.19, 0.066
-"""The line height and the character width of a table, in inches."""
-SECOND_COLUMN_START = 0.44
-"""Where the second column of tables starts in a PNG report, as a fraction of its width."""
-
-
-def _list_table_lines(tables: Sequence[Table]) -> list[tuple[str, bool]]:
-    """Return the text lines of several tables as (line, whether the line is a table's title) pairs."""
-    lines: list[tuple[str, bool]] = []
-    for table in tables:
-        title, *rest = table.as_text().splitlines()
-        lines += [(title, True), *((_truncate_text(line, 140), False) for line in rest), ("", False)]
-    return lines
-
-
-def _read_png_width(picture: bytes) -> float:
-    """Return the width of a PNG in inches, read from its header."""
-    return int.from_bytes(picture[16:20], "big") / DPI
-
-
-def _stack_pngs_vertically(pictures: Sequence[bytes]) -> bytes:
-    """Stack PNGs vertically on a white background."""
-    from matplotlib.image import imread, imsave
-
-    # Drop the alpha channel, so that all images have the same number of channels.
-    images = [np.asarray(imread(io.BytesIO(picture)))[..., :3] for picture in pictures]
-    width = max(image.shape[1] for image in images)
-    filled = [np.pad(image, ((0, 0), (0, width - image.shape[1]), (0, 0)), constant_values=1.0) for image in images]
-    file = io.BytesIO()
-    imsave(file, np.concatenate(filled), format="png")
-    return file.getvalue()

@@ -12,6 +12,7 @@ from fastapi.responses import JSONResponse, PlainTextResponse, StreamingResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 from pydantic import StringConstraints
 
+from fedsim.analysis.render.dashboard import downsample_metric_curve
 from fedsim.analysis.results.participation import compute_participation_grid, summarize_client_participation
 from fedsim.analysis.results.run_grouping import find_distinguishing_settings
 from fedsim.analysis.results.run_set import RunSet
@@ -290,8 +291,7 @@ def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:
         wanted = {(run, name.replace("\0", "")): -1 for name in metric}
         parts = queries.read_metric_curves(state.store, wanted)
         return {
-            name: dashboard_live_updates.downsample_metric_curve(points_of_metric, points)
-            for (_, name), points_of_metric in parts.items()
+            name: downsample_metric_curve(points_of_metric, points) for (_, name), points_of_metric in parts.items()
         }
 
     @router.get("/runs/{run}/notices", responses=NOT_FOUND_ERROR)

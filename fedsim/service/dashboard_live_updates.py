@@ -10,6 +10,7 @@ import anyio
 from anyio.to_thread import run_sync
 from fastapi.sse import ServerSentEvent
 
+from fedsim.analysis.render.dashboard import downsample_metric_curve, to_json_list
 from fedsim.analysis.results.facts import ZERO_GAP
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.variance import AVERAGED, WINDOW, average_recent_rounds, is_estimate
@@ -18,8 +19,6 @@ from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
 from fedsim.metrics.registry import get_display_name
 from fedsim.metrics.tenths import is_tenth
-from fedsim.service.curve_downsampling import select_downsampled_indices
-from fedsim.service.run_comparison import to_json_list
 from fedsim.store import queries
 from fedsim.store.database import Store
 
@@ -90,13 +89,6 @@ def build_initial_run_page_data(store: Store, run: str, points: int) -> tuple[di
         "phases": phases,
         "charts": _describe_charts(metrics),
     }, last_rounds
-
-
-def downsample_metric_curve(series: queries.Series, points: int) -> dict[str, Any]:
-    """Reduce a metric's curve to at most `points` points for JSON, keeping the extremes and the last point."""
-    rounds, values = series
-    indices = select_downsampled_indices(values, points)
-    return {"round": rounds[indices].tolist(), "value": to_json_list(values[indices])}
 
 
 async def stream_run_changes(

@@ -2,34 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from shlex import quote
 from typing import Any, Literal
 
 import numpy as np
-import numpy.typing as npt
 
 from fedsim.analysis.publish import FORMATS
-from fedsim.analysis.render.dashboard import render_json
-from fedsim.analysis.results.confidence_bands import align_curves_by_round, choose_band
+from fedsim.analysis.render.dashboard import downsample_metric_curve, render_curve, render_json, to_json_list
+from fedsim.analysis.results.confidence_bands import choose_band
 from fedsim.analysis.results.digits import Digits, choose_digits
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.main_table import TableOptions, build_table
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval, Paired
-from fedsim.analysis.results.run_set import METHOD, RunSet, is_fraction, list_axes, shorten_key
+from fedsim.analysis.results.run_set import METHOD, RecordedRun, RunSet, is_fraction, list_axes, shorten_key
+from fedsim.analysis.results.x_axis import UPDATES_AXIS, locate_rounds
+from fedsim.analysis.views.comparison import plot_metric
 from fedsim.analysis.views.main_table import tabulate
 from fedsim.analysis.views.tuning import list_preparations
-from fedsim.service.curve_downsampling import select_downsampled_indices
 from fedsim.service.run_index import IDS_PER_QUERY
 from fedsim.store.database import Store
-from fedsim.store.queries import RunMetricKey, Series, finite_or_none
+from fedsim.store.queries import finite_or_none
 
 Axis = Literal["round", "virtual", "updates", "bytes", "up", "wall"]
 AXES: dict[str, tuple[str, ...]] = {
-    "round": (),
+    "round": ("round",),
     "virtual": ("virtual_s",),
-    "updates": ("cohort_size",),
+    "updates": (UPDATES_AXIS,),
     "bytes": ("bytes_down", "bytes_up", "bytes_exchanged"),
     "up": ("bytes_up",),
     "wall": ("round_s",),
@@ -37,8 +38,6 @@ AXES: dict[str, tuple[str, ...]] = {
 """The metrics behind each x axis: simulated time, and the totals of client updates, bytes and training time."""
 
 MAX_SETTING_COLUMNS = 4
-
-Vector = npt.NDArray[np.float64]
 
 
 def build_comparison_data(
@@ -58,20 +57,25 @@ def build_comparison_data(
     rows = {row.run: row for row in store.runs(ids)}
     run_set = RunSet(store, [rows[run] for run in ids if run in rows])
     results = Results.from_repeats(run_set)
-    spent = run_set.read_curves(AXES[axis])
-    curves = [
-        {"id": run.row.run, "name": run.row.name, "seed": run.seed, "group": label}
-        | _downsample_curve(run.row.run, curve, spent, axis, points)
-        for label, runs in results.groups.items()
-        for run in runs
-        if (curve := results.read_drawn_curve(run, metric))
-    ]
     if band == "auto":
         band = choose_band(min((len(runs) for runs in results.drawn.values() if len(runs) > 1), default=1))
-    bands = [
-        build_band(results, label, metric, axis, points, band) | {"title": method.name, "style": method.style}
-        for label, method in results.methods.items()
-    ]
+    chart = plot_metric(results, metric, {label: results.compute_band(metric, label, band) for label in results.groups})
+
+    def locate(seeds: Iterable[RecordedRun], curve: dict[str, Any]) -> dict[str, Any]:
+        x = locate_rounds(run_set, seeds, AXES[axis], np.array(curve["round"]))
+        return {"round": curve["round"], "x": to_json_list(x)} | curve
+
+    curves, bands = [], []
+    for label, method in results.methods.items():
+        for run in results.groups[label]:
+            if series := results.read_drawn_curve(run, metric):
+                rounds, values = downsample_metric_curve(series, points).values()
+                about = {"id": run.row.run, "name": run.row.name, "seed": run.seed, "group": label}
+                curves.append(about | locate([run], {"round": rounds, "y": values}))
+        about = {"label": label, "seeds": [*results.drawn[label]], "not_counted": results.describe_excluded(label)}
+        about["runs"] = [run.row.run for run in results.groups[label]]
+        mean = locate(results.drawn[label].values(), render_curve(chart.curves[label], points))
+        bands.append(about | mean | {"title": method.name, "style": method.style})
     averaged, percent = results.describe_averaging(metric), _is_shown_in_percent(run_set, metric)
     table = _build_comparison_table(results.compare(metric, "mean" if averaged else "final")) if rows else []
     if averaged and not results.is_tested(metric):
@@ -87,8 +91,20 @@ def build_comparison_data(
         "groups": bands,
         "table": table,
         "text": [_format_row(row, metric, percent) for row in table],
+        **({"notes": chart.notes} if chart.notes else {}),
         **({"averaged": estimate} if averaged else {}),
     }
+
+
+def _build_comparison_table(paired: Paired) -> list[dict[str, Any]]:
+    def serialize(interval: ConfidenceInterval, **more: float) -> dict[str, Any]:
+        return {name: finite_or_none(value) for name, value in (asdict(interval) | more).items()}
+
+    rows = {label: {"label": label, "value": serialize(mean)} for label, mean in paired.intervals.items()}
+    for label, difference in paired.differences.items():
+        test = serialize(difference, p_holm=paired.p_holm[label])
+        rows[label]["difference"] = test | {"verdict": difference.sign_if_significant}
+    return [*rows.values()]
 
 
 def _format_row(row: Mapping[str, Any], metric: str, percent: bool) -> dict[str, str]:
@@ -162,97 +178,3 @@ def list_differing_settings(store: Store, ids: Sequence[str]) -> dict[str, dict[
         }
         for run in runs.runs
     }
-
-
-def _downsample_curve(
-    run: str, curve: Series, spent: Mapping[RunMetricKey, Series], axis: Axis, points: int
-) -> dict[str, Any]:
-    rounds, values = curve
-    indices = select_downsampled_indices(values, points)
-    x = _compute_x_axis_positions(spent, run, axis, rounds[indices])
-    return {"round": rounds[indices].tolist(), "x": to_json_list(x), "y": to_json_list(values[indices])}
-
-
-def build_band(results: Results, label: str, metric: str, axis: Axis, points: int, kind: str) -> dict[str, Any]:
-    """Return a group's mean curve and its band as JSON data."""
-    band = results.compute_band(metric, label, kind)
-    indices = select_downsampled_indices(band.mean, points)
-    rounds = band.rounds[indices].astype(np.int64)
-    spent = results.runs.read_curves(AXES[axis])
-    x_by_seed = [
-        (evaluated, _compute_x_axis_positions(spent, results.drawn[label][seed].row.run, axis, evaluated))
-        for seed, (evaluated, _) in results.read_curves(metric, label, drawn=True).items()
-    ]
-    x = _average_x_axis_over_seeds(x_by_seed, rounds) if axis != "round" else rounds.astype(np.float64)
-    return {
-        "label": label,
-        "seeds": [*results.drawn[label]],
-        "not_counted": results.describe_excluded(label),
-        "runs": [run.row.run for run in results.groups[label]],
-        "round": rounds.tolist(),
-        "x": to_json_list(x),
-        "mean": to_json_list(band.mean[indices]),
-        "low": to_json_list(band.low[indices]),
-        "high": to_json_list(band.high[indices]),
-        "count": band.count[indices].tolist(),
-    }
-
-
-def _average_x_axis_over_seeds(
-    x_by_seed: Sequence[tuple[npt.NDArray[np.int64], Vector]], rounds: npt.NDArray[np.int64]
-) -> Vector:
-    all_rounds, x = align_curves_by_round(x_by_seed)
-    at = x[:, np.searchsorted(all_rounds, rounds)]
-    is_finite = np.isfinite(at)
-    mean: Vector = np.where(is_finite, at, 0.0).sum(axis=0) / np.maximum(is_finite.sum(axis=0), 1)
-    return mean
-
-
-def _compute_x_axis_positions(
-    series: Mapping[RunMetricKey, Series], run: str, axis: Axis, rounds: npt.NDArray[np.int64]
-) -> Vector:
-    """Return the position of each given round on a plot's x axis, such as the elapsed time.
-
-    The positions are NaN if the run lacks the metrics for that axis.
-    """
-    if axis == "round":
-        return rounds.astype(np.float64)
-    measurements = [series[run, name] for name in AXES[axis] if (run, name) in series]
-    if not measurements:
-        return np.full(len(rounds), np.nan)
-    all_rounds, values = align_curves_by_round(
-        measurements if axis == "virtual" else [(at, np.nancumsum(spent)) for at, spent in measurements]
-    )
-    # Prepend 0 for the rounds before the first measurement.
-    so_far = np.concatenate([[0.0], np.nansum(values, axis=0)])
-    at: Vector = so_far[np.searchsorted(all_rounds, rounds, side="right")]
-    return at
-
-
-def _build_comparison_table(paired: Paired) -> list[dict[str, Any]]:
-    rows = []
-    for label, interval in paired.intervals.items():
-        row: dict[str, Any] = {"label": label, "value": _serialize_confidence_interval(interval)}
-        if difference := paired.differences.get(label):
-            row["difference"] = {
-                **_serialize_confidence_interval(difference),
-                "p_value": finite_or_none(difference.p_value),
-                "p_holm": finite_or_none(paired.p_holm[label]),
-                "verdict": difference.sign_if_significant,
-            }
-        rows.append(row)
-    return rows
-
-
-def _serialize_confidence_interval(interval: ConfidenceInterval) -> dict[str, Any]:
-    return {
-        "mean": finite_or_none(interval.mean),
-        "low": finite_or_none(interval.low),
-        "high": finite_or_none(interval.high),
-        "count": interval.count,
-    }
-
-
-def to_json_list(values: Vector) -> list[float | None]:
-    """Convert values to a list for JSON, with None for non-finite values."""
-    return [finite_or_none(value) for value in values.tolist()]

@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from fedsim.analysis.render.dashboard import render_curve
 from fedsim.analysis.results.confidence_bands import compute_confidence_band
 from fedsim.analysis.results.digits import Digits
 from fedsim.analysis.results.grouped import Results
@@ -34,8 +35,7 @@ from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import get_display_name, get_metric_bounds
 from fedsim.scenario.paper_names import format_setting
-from fedsim.service.curve_downsampling import select_downsampled_indices
-from fedsim.service.run_comparison import MAX_SETTING_COLUMNS, to_json_list
+from fedsim.service.run_comparison import MAX_SETTING_COLUMNS
 from fedsim.service.run_index import RunIndex
 from fedsim.store import queries
 from fedsim.store.search import RunFilter, find_runs
@@ -292,10 +292,7 @@ def build_row_curves(runs: RunSet, metrics: Sequence[str], points: int) -> dict[
     for metric in metrics:
         curves = [curve for run in averaged if (curve := results.read_drawn_curve(run, metric))]
         band = compute_confidence_band(curves, is_finished=is_finished, kind="sd")
-        band = band.clip_to_range(*get_metric_bounds(metric))
-        kept = select_downsampled_indices(band.mean, points)
-        arrays = {"round": band.rounds, "mean": band.mean, "low": band.low, "high": band.high}
-        bands[metric] = {name: to_json_list(array[kept]) for name, array in arrays.items()}
+        bands[metric] = render_curve(band.clip_to_range(*get_metric_bounds(metric)), points)
     return bands
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import Any
 
 from fedsim.analysis.results.run_set import format_key_value
@@ -39,6 +40,14 @@ def name_entries(
     if repeated := [name for name, count in Counter(names.values()).items() if count > 1]:
         raise ScenarioError(f"compare: two entries have the label {repeated[0]!r}; change one")
     return names
+
+
+def name_rules(scenario: Scenario, rules: Mapping[str, Any]) -> dict[str, str]:
+    """Return the names of strategies by their labels. If two would be equal, all keep their labels."""
+    names = {
+        label: format_method_name(find_method_parts(replace(scenario, strategy=rule))) for label, rule in rules.items()
+    }
+    return names if len({*names.values()}) == len(names) else {}
 
 
 def _name_entry(label: str, entry: Any, scenario: Scenario, tuned: Collection[str], axes: Collection[str]) -> str:

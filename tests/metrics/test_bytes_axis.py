@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
-from matplotlib.figure import Figure
 
 import fedsim
+from fedsim.analysis.render.figures import render_panels_png
 from fedsim.analysis.render.html import page
+from fedsim.analysis.render.layout import draw_screen_figure
 from fedsim.analysis.results.confidence_bands import compute_confidence_band
+from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.results.run_sources import describe_run
 from fedsim.analysis.views.budgets import plot_against_bytes_sent
-from fedsim.analysis.views.chart import MetricSubplot, draw_panel_grid, render_panels_png
+from fedsim.analysis.views.chart import MetricSubplot
 
 ROUNDS = np.array([1, 2, 3, 4])
 
@@ -26,12 +29,19 @@ def panel(*labels: str) -> MetricSubplot:
     return MetricSubplot("test accuracy", curves, "test_accuracy")
 
 
-def sent(each: float) -> Any:
-    return [(ROUNDS, np.full(4, each)), (ROUNDS, np.full(4, 3 * each))]
+def sent(**each):
+    """Return two seeds of each method, of which the second sends three times as much."""
+    runs = RunSet(
+        None, [describe_run(Path(f"{label}{k}"), {"name": label, "seed": k}) for label in each for k in (1, 3)]
+    )
+    for run in runs.runs:
+        if size := each[run.row.name]:
+            runs.add_curves({(run.row.run, "bytes_up"): (ROUNDS, np.full(4, run.seed * size))})
+    return Results(runs, {label: [run for run in runs.runs if run.row.name == label] for label in each})
 
 
 def test_curves_are_plotted_against_cumulative_bytes() -> None:
-    moved = plot_against_bytes_sent(panel("whole", "coded"), {"whole": sent(1e6), "coded": sent(1e4)})
+    moved = plot_against_bytes_sent(panel("whole", "coded"), sent(whole=1e6, coded=1e4))
     assert moved is not None
     assert moved.title == "test accuracy over bytes"
     np.testing.assert_allclose(moved.curves["whole"].rounds, [0, 4e6, 8e6])  # means of two seeds
@@ -42,9 +52,9 @@ def test_curves_are_plotted_against_cumulative_bytes() -> None:
 
 
 def test_equal_traffic_gets_no_plot_against_bytes() -> None:
-    assert plot_against_bytes_sent(panel("a", "b"), {"a": sent(1e6), "b": sent(1e6)}) is None
-    assert plot_against_bytes_sent(panel("a"), {"a": sent(1e6)}) is None
-    assert plot_against_bytes_sent(panel("a", "b"), {"a": sent(1e6), "b": []}) is None
+    assert plot_against_bytes_sent(panel("a", "b"), sent(a=1e6, b=1e6)) is None
+    assert plot_against_bytes_sent(panel("a"), sent(a=1e6)) is None
+    assert plot_against_bytes_sent(panel("a", "b"), sent(a=1e6, b=None)) is None
 
 
 @pytest.mark.slow
@@ -69,8 +79,7 @@ def test_logarithmic_axes_show_numbers_and_no_tex() -> None:
     curves = {
         label: compute_confidence_band([(np.array([1, end]), np.array([1e2, 1e-5]))] * 2) for label, end in ends.items()
     }
-    figure = Figure()
-    draw_panel_grid(figure, "s", [MetricSubplot("loss", curves, "test_loss", x_axis="bytes_up")])
+    figure = draw_screen_figure("s", [MetricSubplot("loss", curves, "test_loss", x_axis="bytes_up")])
     axes = figure.axes[0]
     shown = [one.get_text() for axis in (axes.xaxis, axes.yaxis) for one in axis.get_ticklabels(which="both")]
     assert axes.get_xscale() == axes.get_yscale() == "log"

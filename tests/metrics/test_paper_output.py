@@ -14,8 +14,9 @@ import pandas as pd
 import pytest
 
 from fedsim.analysis.comparison import ComparedRun, Comparison
-from fedsim.analysis.render.figures import COLUMN_WIDTH, TEXT_WIDTH, render_vector_figure
+from fedsim.analysis.render.figures import render_vector_figure
 from fedsim.analysis.render.latex import render_latex
+from fedsim.analysis.render.layout import COLUMN_WIDTH, TEXT_WIDTH
 from fedsim.analysis.render.markdown import render_markdown
 from fedsim.analysis.render.text import render_csv
 from fedsim.analysis.results.confidence_bands import compute_confidence_band
@@ -215,11 +216,11 @@ def test_loss_band_is_clipped_at_0(tmp_path: Path) -> None:
 def test_axes_show_whole_rounds_and_units() -> None:
     from matplotlib.figure import Figure
 
-    from fedsim.analysis.views.chart import draw_curves
+    from fedsim.analysis.render.axes import draw_chart
 
     one = compute_confidence_band([(np.array([0, 1, 2]), np.array([1.0, 2.0, 2.0]))])
     axes = Figure().add_subplot()
-    draw_curves(axes, MetricSubplot("clients that came", {"a": one}, "cohort_size"), ["a"])
+    draw_chart(axes, MetricSubplot("clients that came", {"a": one}, "cohort_size"), {"a": 0})
     assert axes.get_ylabel() == "clients"
     assert all(tick == int(tick) for tick in (*axes.get_xticks(), *axes.get_yticks()))
 

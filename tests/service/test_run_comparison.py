@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fedsim.analysis.render.dashboard import select_downsampled_indices
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.paired_statistics import paired_difference
 from fedsim.analysis.results.run_grouping import flatten_yaml
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.run_sources import describe_run
 from fedsim.metrics import RoundDone, RunEnded
-from fedsim.service.curve_downsampling import select_downsampled_indices
 from fedsim.store.database import Store
 from tests.service.conftest import Client, complete_run, evaluated, run_started
 

@@ -12,8 +12,10 @@ from sklearn.metrics import adjusted_rand_score
 
 import fedsim
 from fedsim.analysis.frames import open_database_for_reading
-from fedsim.analysis.pictures.client_clusters import draw_client_clusters, read_cluster_assignments
+from fedsim.analysis.render.figures import render_panels_png
 from fedsim.analysis.results.paired_statistics import paired_difference
+from fedsim.analysis.results.vectors import read_cluster_assignments
+from fedsim.analysis.views.run import chart_clusters
 from fedsim.core import ScenarioError
 from fedsim.engine.run.run import resume
 from fedsim.optimizers.schedules.linear import Linear
@@ -95,7 +97,7 @@ def test_cluster_assignments_are_stored_and_drawn(tmp_path: Path) -> None:
         assignments = read_cluster_assignments(store, run.summary["run"])
     assert assignments is not None
     assert assignments.cluster_ids.shape[0] == 4
-    assert draw_client_clusters([("ours", assignments)], 10.8).startswith(b"\x89PNG")
+    assert render_panels_png("", [*chart_clusters("ours", assignments)]).startswith(b"\x89PNG")
 
 
 def test_each_client_selects_the_model_with_the_lowest_loss(tmp_path: Path) -> None:
@@ -170,7 +172,7 @@ def test_opposite_labels_form_two_clusters_with_higher_accuracy(tmp_path: Path) 
         read = read_cluster_assignments(store, last["run"])
     assert read is not None
     assert read.cluster_ids.shape == (8, 2)
-    assert draw_client_clusters([("ours", read)], 10.8).startswith(b"\x89PNG")
+    assert render_panels_png("", [*chart_clusters("ours", read)]).startswith(b"\x89PNG")
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ import pytest
 from matplotlib.image import imread
 
 import fedsim
-from fedsim.analysis.pictures.tuning import draw_tuning
+from fedsim.analysis.comparison_files import draw_tuning
 from fedsim.analysis.results.study_plan import PLAN_FILE
 from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
 from fedsim.cli import main

@@ -11,16 +11,16 @@ from typing import Any
 from fedsim.analysis.cards.result import PaperReproductionResult
 from fedsim.analysis.comparison_files import write_files, write_tuning_report
 from fedsim.analysis.render import figures
+from fedsim.analysis.render.figures import render_panels_png
 from fedsim.analysis.render.html import HtmlReportSection, page
 from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.results.facts import GENERAL, list_caveats
 from fedsim.analysis.views.card import stack_for_paper
-from fedsim.analysis.views.chart import name_methods, render_panels_png
+from fedsim.analysis.views.chart import name_methods
 from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write
-from fedsim.system.terminal import escape_control_characters
 
 JSON_FILE, HTML_FILE, PNG_FILE, SVG_FILE = "card.json", "report.html", "curves.png", "curves.svg"
 TEX_FILE = "card.tex"
@@ -55,6 +55,5 @@ def write_paper_reproduction_files(result: PaperReproductionResult) -> None:
     panels = name_methods(result.panels, result.comparison._results.methods)
     atomic_write(folder / HTML_FILE, page(title, panels, sections).encode())
     if panels:
-        title = escape_control_characters(title)
         atomic_write(folder / PNG_FILE, render_panels_png(title, panels))
         atomic_write(folder / SVG_FILE, figures.render_vector_figure(title, panels, "svg"))

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+from fedsim.analysis.comparison_files import write_files
 from fedsim.analysis.phase.map import PhaseMap
-from fedsim.analysis.phase.picture import render_phase_map
-from fedsim.metrics.csv_escaping import escape_text_cells
-from fedsim.system.files import atomic_write
+from fedsim.analysis.render.text import render_csv
+from fedsim.analysis.views.phase import chart_phase_map
 
 CSV_FILE, BORDERS_FILE, PNG_FILE, PDF_FILE = "phase.csv", "borders.csv", "phase.png", "phase.pdf"
 
 
 def write_phase_diagram_files(phase_map: PhaseMap) -> None:
     """Write the CSV tables and the PNG and PDF figures of `fedsim phase` into its output folder."""
-    atomic_write(phase_map.folder / CSV_FILE, escape_text_cells(phase_map.table).to_csv(index=False).encode())
-    atomic_write(phase_map.folder / BORDERS_FILE, escape_text_cells(phase_map.borders).to_csv(index=False).encode())
-    atomic_write(phase_map.folder / PNG_FILE, render_phase_map(phase_map, "png"))
-    atomic_write(phase_map.folder / PDF_FILE, render_phase_map(phase_map, "pdf"))
+    write_files(phase_map.folder, {CSV_FILE: render_csv(phase_map.table), BORDERS_FILE: render_csv(phase_map.borders)})
+    write_files(phase_map.folder, {name: render_phase_map(phase_map, name[-3:]) for name in (PNG_FILE, PDF_FILE)})
+
+
+def render_phase_map(phase_map: PhaseMap, kind: str) -> bytes:
+    """Return the chart of a phase map as a PNG or PDF."""
+    from fedsim.analysis.render.layout import draw_screen_figure, save_figure
+
+    width = max(5.6, 0.62 * len(phase_map.x.values) + 1.2)
+    return save_figure(
+        draw_screen_figure(phase_map.name, [chart_phase_map(phase_map)], width=width), kind, phase_map.name
+    )

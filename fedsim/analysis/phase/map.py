@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -119,6 +119,7 @@ class PhaseMap:
     cells : one cell per pair of values, with x varying fastest.
     trials : the training runs that test the prediction where neighboring cells have different best strategies.
     failed : the runs that failed or diverged.
+    paper_names : the strategies' names in the table and the figure, by label.
 
     Examples
     --------
@@ -138,6 +139,7 @@ class PhaseMap:
     cells: tuple[PhaseDiagramCell, ...]
     trials: tuple[PredictedWinnerTest, ...] = ()
     failed: tuple[RunResult, ...] = ()
+    paper_names: Mapping[str, str] | None = field(default=None, kw_only=True)
 
     @property
     def exit_code(self) -> int:
@@ -225,7 +227,7 @@ class PhaseMap:
             line = [cell for cell in self.cells if cell.row == row]
             rows.append((str(self.y.values[row]), *(_abbreviate_best_strategy_in_cell(cell, letters) for cell in line)))
         rows.append((f"{self.x.key}:", *(str(value) for value in self.x.values)))
-        names = ", ".join(f"{letter} {label}" for label, letter in letters.items())
+        names = ", ".join(f"{letter} {(self.paper_names or {}).get(label, label)}" for label, letter in letters.items())
         title = f"lowest squared error of {self.num_averaged_updates_text}: {names}; lowercase: not significant"
         return Table(title, (f"{self.y.key}:", *("" for _ in self.x.values)), tuple(rows))
 

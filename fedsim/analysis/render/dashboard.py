@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from math import isfinite
 from typing import Any
 
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, Vector
 from fedsim.analysis.views.table import CellText, Table
 
 
@@ -20,3 +25,54 @@ def render_json(table: Table) -> dict[str, Any]:
         "rows": rows,
         "notes": [table.title, *table.notes],
     }
+
+
+Indices = npt.NDArray[np.int64]
+
+
+def select_downsampled_indices(values: npt.NDArray[np.float64], points: int) -> Indices:
+    """Downsample a curve: return the indices of its first and last values and of the extremes in between.
+
+    At most `points` indices are returned, or 4 if `points` is smaller.
+
+    The interior is split into equal bins, and each bin keeps its minimum and maximum, so that no spike is lost. A bin
+    without a finite value keeps its first point.
+
+    >>> select_downsampled_indices(np.array([0.0, 1.0, 9.0, 1.0, 0.0, -7.0, 0.0, 5.0]), 4).tolist()
+    [0, 2, 5, 7]
+    """
+    count = len(values)
+    if count <= max(points, 4):
+        return np.arange(count)
+    bins = max(1, (points - 2) // 2)
+    edges = np.linspace(1, count - 1, bins + 1).astype(np.int64)
+    width = int(np.diff(edges).max())
+    indices = np.minimum(
+        edges[:-1, None] + np.arange(width), edges[1:, None] - 1
+    )  # Short bins repeat their last index.
+    rows = values[indices]
+    non_finite = ~np.isfinite(rows)
+    low = np.where(non_finite, np.inf, rows).argmin(axis=1)
+    high = np.where(non_finite, -np.inf, rows).argmax(axis=1)
+    row = np.arange(bins)
+    chosen = np.concatenate([[0, count - 1], indices[row, low], indices[row, high]])
+    return np.unique(chosen)
+
+
+def render_curve(curve: ConfidenceBand, points: int) -> dict[str, Any]:
+    """Return at most `points` points of a mean curve and its band."""
+    kept = select_downsampled_indices(curve.mean, points)
+    arrays = {name: to_json_list(getattr(curve, name)[kept]) for name in ("mean", "low", "high", "count")}
+    return {"round": curve.rounds[kept].astype(np.int64).tolist(), **arrays}
+
+
+def downsample_metric_curve(series: tuple[Indices, Vector], points: int) -> dict[str, Any]:
+    """Reduce a metric's curve to at most `points` points for JSON, keeping the extremes and the last point."""
+    rounds, values = series
+    indices = select_downsampled_indices(values, points)
+    return {"round": rounds[indices].tolist(), "value": to_json_list(values[indices])}
+
+
+def to_json_list(values: Vector) -> list[float | None]:
+    """Convert values to a list for JSON, with None for non-finite values."""
+    return [value if isfinite(value) else None for value in values.tolist()]

@@ -20,7 +20,7 @@ from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.methods import Preparation
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.results.run_set import RecordedRun
-from fedsim.analysis.results.x_axis import measure_spending
+from fedsim.analysis.results.x_axis import locate_rounds
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import MAIN_METRICS, get_metric_or_placeholder
@@ -117,8 +117,7 @@ def _variance(results: Results, label: str) -> str:
 
 
 def _megabytes(results: Results, label: str) -> str:
-    spent = (measure_spending(results.runs, run, ["bytes"], np.array([inf])) for run in results.counted[label].values())
-    mean = compute_t_confidence_interval([total[0] / 1e6 for total in spent if total is not None]).mean
+    mean = locate_rounds(results.runs, results.counted[label].values(), ["bytes"], np.array([inf]))[0] / 1e6
     return choose_digits(mean).format(mean) if isfinite(mean) else ""
 
 

@@ -99,9 +99,10 @@ class Results:
         """The runs in the curves, by label and seed."""
         return {label: self.counted[label] or pick_run_per_seed(runs) for label, runs in self.groups.items()}
 
-    def describe_excluded(self, label: str) -> str:
-        """Count a group's runs that are not in the statistics, as in "1 failed, 2 superseded"."""
-        excluded = (run for run in self.groups[label] if self.counted[label].get(run.seed) is not run)
+    def describe_excluded(self, label: str, *, drawn: bool = False) -> str:
+        """Count a group's runs that are not counted or drawn, as in "1 failed, 2 superseded"."""
+        kept = (self.drawn if drawn else self.counted)[label]
+        excluded = (run for run in self.groups[label] if kept.get(run.seed) is not run)
         counts = Counter("superseded" if run.succeeded else run.row.status for run in excluded)
         return ", ".join(f"{count} {status}" for status, count in counts.items())
 

@@ -162,18 +162,22 @@ def find_distinguishing_settings(runs: Sequence[RunRow]) -> dict[str, str]:
 
 def _describe_differing_settings(members: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
     known = [settings for settings in members.values() if settings]  # Ignore empty or invalid scenarios.
-    keys = list(dict.fromkeys(key for settings in known for key in settings))
-    differing = [key for key in keys if len({settings.get(key) for settings in known}) > 1]
-    short_keys = [key.rpartition(".")[2] for key in differing]
-    descriptions = {}
-    for run, settings in members.items():
-        parts = [
-            f"{short if short_keys.count(short) == 1 else key}={settings[key]}"
-            for key, short in zip(differing, short_keys, strict=True)
-            if settings.get(key, "null") not in ("null", "")
-        ]
-        descriptions[run] = " ".join(parts[:4]) + (" ..." if len(parts) > 4 else "")
-    return descriptions
+    differing = _list_differing(known)
+    return {run: _join_settings(settings, differing) for run, settings in members.items()}
+
+
+def _list_differing(settings: Sequence[Mapping[str, str]]) -> list[str]:
+    keys = dict.fromkeys(key for own in settings for key in own)
+    return [key for key in keys if len({own.get(key) for own in settings}) > 1]
+
+
+def _join_settings(settings: Mapping[str, str], keys: Sequence[str]) -> str:
+    uses, parts = Counter(key.rpartition(".")[2] for key in keys), []
+    for key in (key for key in keys if settings.get(key, "null") not in ("null", "")):
+        short = key.rpartition(".")[2]
+        shown = short if uses[short] == 1 else key
+        parts.append(settings[key] if key == "strategy.name" else f"{shown}={settings[key]}")
+    return " ".join(parts[:4]) + (" ..." if len(parts) > 4 else "")
 
 
 def label_groups(members: Sequence[Sequence[RunRow]], prefix: str = "") -> list[str]:
@@ -186,16 +190,7 @@ def label_groups(members: Sequence[Sequence[RunRow]], prefix: str = "") -> list[
         or {"name": run.name.removeprefix(prefix), "strategy.name": run.strategy}
         for run, *_ in members
     ]
-    keys = list(dict.fromkeys(key for group in settings for key in group))
-    differing = [key for key in keys if len({group.get(key) for group in settings}) > 1]
+    differing = _list_differing(settings)
     differing.sort(key=lambda key: (key != "strategy.name", not key.startswith("strategy."), key))
-    short_keys = [key.rpartition(".")[2] for key in differing]
-    labels = []
-    for group, runs in zip(settings, members, strict=True):
-        parts = []
-        for key, short in zip(differing, short_keys, strict=True):
-            if key in group and group[key] not in ("null", ""):
-                shown = short if short_keys.count(short) == 1 else key
-                parts.append(group[key] if key == "strategy.name" else f"{shown}={group[key]}")
-        labels.append(" ".join(parts[:4]) + (" ..." if len(parts) > 4 else "") or runs[0].strategy)
+    labels = [_join_settings(own, differing) or runs[0].strategy for own, runs in zip(settings, members, strict=True)]
     return [label if labels.count(label) == 1 else f"{label} #{index + 1}" for index, label in enumerate(labels)]

@@ -8,6 +8,7 @@ from functools import lru_cache
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 from sqlalchemy import ColumnElement, func, select
 
 from fedsim.metrics.client_scores import CLIENTS, PREFIX, ClientScores
@@ -86,3 +87,34 @@ def _read_latest(store: Store, run: str, name: str, wanted: ColumnElement[bool])
         query = select(blobs.name, blobs.dtype, blobs.shape, blobs.data).where(blobs.run == run, blobs.round == last)
         rows = connection.execute(query.where(wanted)).all()
     return last or 0, {name: array_from_bytes(dtype, json.loads(shape), data) for name, dtype, shape, data in rows}
+
+
+@dataclass(frozen=True)
+class ClientClusterAssignments:
+    """The cluster that each client belonged to over the rounds of a clustered federated learning run.
+
+    Attributes
+    ----------
+    rounds : (R,) the evaluated rounds.
+    cluster_ids : (N, R) the cluster of each client in each of these rounds; -1 for a held-out client.
+    leaves, linkage : the client ids and the SciPy linkage matrix of the last hierarchical clustering. Empty if none.
+    """
+
+    rounds: npt.NDArray[np.int64]
+    cluster_ids: npt.NDArray[np.int64]
+    leaves: npt.NDArray[np.int64]
+    linkage: npt.NDArray[np.float64]
+
+
+def read_cluster_assignments(store: Store, run: str) -> ClientClusterAssignments | None:
+    """Read each client's cluster per round from the results database. Returns None if the run had a single model."""
+    by_round = store.vectors(run, "cluster")
+    if not by_round or all((clusters <= 0).all() for clusters in by_round.values()):
+        return None
+    trees, leaves = store.vectors(run, "cluster_tree"), store.vectors(run, "cluster_leaves")
+    last = max(trees, default=0)
+    linkage = trees[last].reshape(-1, 4) if last else np.zeros((0, 4))
+    cluster_ids = np.stack([*by_round.values()], axis=1).astype(np.int64)
+    return ClientClusterAssignments(
+        np.array([*by_round]), cluster_ids, leaves.get(last, np.zeros(0, np.int64)), linkage
+    )

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from fedsim.analysis.results.confidence_bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
+from fedsim.analysis.results.confidence_bands import Rounds, Vector
 from fedsim.analysis.results.run_set import RecordedRun, RunSet
 from fedsim.metrics.registry import get_metric_or_placeholder
 
@@ -25,17 +24,6 @@ def get_metric_for_axis(axis: str) -> str:
 
 BUDGET_METRICS = (get_metric_for_axis(TIME_AXIS), get_metric_for_axis(UPDATES_AXIS))
 """The stored metrics from which simulated time and the number of client updates are computed."""
-
-
-def replace_rounds_axis_with_metric(
-    curve: ConfidenceBand, metric: str, measured: Sequence[MetricSeries]
-) -> ConfidenceBand:
-    """Change a curve's x values from rounds to another metric, such as bytes sent, averaged over the seeds."""
-    x_series = [convert_metric_to_x_coordinates(metric, series) for series in measured]
-    if not x_series:
-        return compute_confidence_band([])
-    x_values = np.mean([np.interp(curve.rounds, rounds, values) for rounds, values in x_series], axis=0)
-    return replace(curve, rounds=x_values)
 
 
 def convert_metric_to_x_coordinates(metric: str, series: MetricSeries) -> MetricSeries:
@@ -65,3 +53,9 @@ def measure_spending(runs: RunSet, run: RecordedRun, axes: Sequence[str], rounds
     curves = {axis: stored.get((run.row.run, get_metric_for_axis(axis))) for axis in axes}
     totals = [np.interp(rounds, *convert_metric_to_x_coordinates(axis, c)) for axis, c in curves.items() if c]
     return np.sum(totals, axis=0) if totals else None
+
+
+def locate_rounds(runs: RunSet, seeds: Iterable[RecordedRun], axes: Sequence[str], rounds: Rounds | Vector) -> Vector:
+    """Return where rounds lie on an x axis: the mean of `measure_spending` over the seeds that have it, or else NaN."""
+    spent = [own for run in seeds if (own := measure_spending(runs, run, axes, rounds)) is not None]
+    return np.mean(spent, axis=0) if spent else np.full(len(rounds), np.nan)

@@ -6,7 +6,7 @@ evaluations are first placed on the run's own axis, and the seeds are then avera
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from math import nan
 
@@ -18,11 +18,12 @@ from fedsim.analysis.results.paired_statistics import Paired
 from fedsim.analysis.results.x_axis import (
     BYTES_UP,
     TIME_AXIS,
+    TRAFFIC_METRICS,
     UPDATES_AXIS,
     MetricSeries,
     convert_metric_to_x_coordinates,
     get_metric_for_axis,
-    replace_rounds_axis_with_metric,
+    locate_rounds,
 )
 from fedsim.analysis.views.chart import Chart, MetricSubplot
 from fedsim.analysis.views.table import Table, build_paired_table
@@ -172,16 +173,16 @@ def add_time_and_update_count_plots(
     return added
 
 
-def plot_against_bytes_sent(panel: MetricSubplot, sent: Mapping[str, Sequence[MetricSeries]]) -> MetricSubplot | None:
-    """Return a copy of a plot with total bytes sent on the x axis, or None if all strategies sent about as much.
-
-    `sent` holds the bytes sent in each round, by strategy label and then for each seed.
-    """
-    curves = {
-        label: replace_rounds_axis_with_metric(curve, BYTES_UP, sent[label]) for label, curve in panel.curves.items()
-    }
-    last = [float(curve.rounds[-1]) if len(curve.rounds) else 0.0 for curve in curves.values()]
-    if len(last) < 2 or min(last) <= 0 or max(last) <= SIMILAR_BYTES_RATIO * min(last):
+def plot_against_bytes_sent(panel: MetricSubplot, results: Results) -> MetricSubplot | None:
+    """Return a copy of a plot with total bytes sent on the x axis, or None if all strategies sent about as much."""
+    curves = {}
+    for label, curve in panel.curves.items():
+        axes = [name for name in TRAFFIC_METRICS if results.read_curves(name, label, drawn=True)][:1]
+        curves[label] = replace(
+            curve, rounds=locate_rounds(results.runs, results.drawn[label].values(), axes, curve.rounds)
+        )
+    last = [float(curve.rounds[-1]) for curve in curves.values()]
+    if len(last) < 2 or not all(total > 0 for total in last) or max(last) <= SIMILAR_BYTES_RATIO * min(last):
         return None
     return replace(panel, title=f"{panel.title} over bytes", curves=curves, x_axis=BYTES_UP)
 

@@ -12,7 +12,6 @@ from fedsim.analysis.results.digits import format_number
 from fedsim.analysis.results.facts import ANSWER_COLUMNS, GENERAL, list_caveats, list_chart_caveats
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, Paired, compute_median_rounds_to_target
-from fedsim.analysis.results.x_axis import TRAFFIC_METRICS
 from fedsim.analysis.views.budgets import (
     TrainingBudgetCurves,
     add_time_and_update_count_plots,
@@ -250,10 +249,7 @@ def build_comparison_panels(comparison: Comparison) -> list[Chart]:
         plots.append(replace(plot_metric(results, metric, comparison.curves(metric, band=band)), target=level))
     main = next((measures[name] for name in scores if name in measures), None)
     if main is not None:
-        sent = {
-            label: next(filter(None, (comparison.series(m, label) for m in TRAFFIC_METRICS)), []) for label in labels
-        }
-        plots += filter(None, [plot_against_bytes_sent(plots[0], sent)])
+        plots += filter(None, [plot_against_bytes_sent(plots[0], results)])
     paired = None if main is None else comparison._pair(partial(comparison.values, main))
     return arrange_panels(results, plots, paired, comparison.curves_by_time_and_updates, band)
 

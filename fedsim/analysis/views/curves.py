@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import logging
-import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.render import figures
-from fedsim.analysis.render.html import page
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, choose_band, compute_confidence_band
 from fedsim.analysis.results.facts import list_chart_caveats
 from fedsim.analysis.results.grouped import Results
@@ -31,26 +26,15 @@ from fedsim.analysis.results.run_set import (
     pick_run_per_seed,
     shorten_key,
 )
-from fedsim.analysis.results.run_sources import read_run_folders
 from fedsim.analysis.results.variance import AVERAGED, is_estimate
-from fedsim.analysis.results.x_axis import get_metric_for_axis, replace_rounds_axis_with_metric
-from fedsim.analysis.run_result import RunResult
-from fedsim.analysis.views.chart import AxisOptions, MetricSubplot, needs_log_x_axis, render_panels_png
+from fedsim.analysis.results.x_axis import get_metric_for_axis, locate_rounds
+from fedsim.analysis.views.chart import AxisOptions, MetricSubplot, needs_log_x_axis
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import get_metric_bounds
 from fedsim.metrics.validity import is_global_model_untrained
 from fedsim.scenario.figure import ROUND, Figure
 from fedsim.store.database import RunRow, Store
-from fedsim.system.files import atomic_write
-from fedsim.system.terminal import escape_control_characters
 
-if TYPE_CHECKING:
-    import matplotlib.figure
-
-FigureFormat = Literal["pdf", "svg", "png", "html"]
-FIGURE_FORMATS: tuple[FigureFormat, ...] = ("pdf", "svg", "png", "html")
-log = logging.getLogger(__name__)
-FIGURE_FILE = "figure.pdf"
 _DATASET_KEYS = ("data.dataset", "data.path", "data.subset", "data.label")
 MAX_POINTS = 400
 """The maximum number of points in a curve."""
@@ -133,32 +117,23 @@ class MetricCurvesFigure:
         return by_value
 
     @cached_property
-    def _repeats(self) -> list[tuple[str, list[RecordedRun]]]:
+    def _repeats(self) -> list[tuple[str, Results]]:
         """The groups of runs that are averaged, each with its curve's label."""
         curves = (pair for panel in self._runs_by_panel.values() for pair in panel.items())
-        return [(label, group) for label, runs in curves for group in self._split_by_x(runs).values()]
+        return [(label, Results(self.runs, {"": g})) for label, runs in curves for g in self._split_by_x(runs).values()]
 
     @cached_property
     def band(self) -> str:
         """The kind of band. By default, it suits the curve with the fewest seeds that has a band."""
-        counts = (len(_pick_runs_to_plot(runs)) for _, runs in self._repeats)
+        counts = (len(results.drawn[""]) for _, results in self._repeats)
         return self.config.band or choose_band(min((count for count in counts if count > 1), default=1))
 
     @property
     def excluded_runs_note(self) -> str:
         """A note on the failed, unfinished or repeated runs that the curves omit, or an empty string."""
-        excluded: dict[str, list[str]] = {}
-        for label, runs in self._repeats:
-            plotted = _pick_runs_to_plot(runs)
-            for run in runs:
-                if run not in plotted or (self._x_key and not run.succeeded):
-                    excluded.setdefault(label, []).append("superseded" if run.succeeded else run.row.status)
-        notes = [
-            f"{label}: {', '.join(f'{statuses.count(status)} {status}' for status in dict.fromkeys(statuses))}"
-            for label, statuses in excluded.items()
-        ]
-        plotted_count = sum(len(runs) for _, runs in self._repeats)
-        if earlier := len(self.runs.runs) - plotted_count:
+        excluded = ((label, group.describe_excluded("", drawn=not self._x_key)) for label, group in self._repeats)
+        notes = [f"{label}: {note}" for label, note in excluded if note]
+        if earlier := len(self.runs.runs) - sum(len(results.groups[""]) for _, results in self._repeats):
             notes.append(f"{earlier} that a later call of the study replaced, or that never started")
         return "; ".join(notes)
 
@@ -250,12 +225,11 @@ class MetricCurvesFigure:
 
     def _compute_mean_curve(self, runs: Sequence[RecordedRun], metric: str) -> ConfidenceBand:
         results = Results(self.runs, {"": runs}, last=self.config.smooth, any_data=True)
-        if self.config.x == ROUND:
-            return results.compute_band(metric, "", self.band, MAX_POINTS, smooth=True)
-        x_curves = results.read_curves(get_metric_for_axis(self.config.x), "", drawn=True)
-        results = replace(results, groups={"": [results.drawn[""][seed] for seed in x_curves]})
+        if self.config.x != ROUND:
+            placed = results.read_curves(get_metric_for_axis(self.config.x), "", drawn=True)
+            results = replace(results, groups={"": [results.drawn[""][seed] for seed in placed]})
         band = results.compute_band(metric, "", self.band, MAX_POINTS, smooth=True)
-        return replace_rounds_axis_with_metric(band, self.config.x, [*x_curves.values()])
+        return replace(band, rounds=locate_rounds(self.runs, results.drawn[""].values(), [self.config.x], band.rounds))
 
     def _compute_final_values(self, runs: Sequence[RecordedRun], metric: str) -> ConfidenceBand:
         """Return the final values of a table's row as a curve over the setting on the x axis."""
@@ -268,42 +242,6 @@ class MetricCurvesFigure:
         band = compute_confidence_band([(np.arange(len(ticks)), row) for row in by_seed.values()], kind=self.band)
         return replace(band, rounds=np.array([*ticks])[band.rounds.astype(int)])
 
-    def render(self, kind: FigureFormat, only: MetricSubplot | None = None) -> bytes:
-        """Return a figure of metric curves as PDF, SVG, PNG or HTML. PDF and SVG figures are sized for a paper.
-
-        If `only` is given, just that subplot is drawn.
-        """
-        title, panels = escape_control_characters(self.title), self.panels if only is None else [only]
-        if kind == "png":
-            return render_panels_png(title, panels)
-        if kind == "html":
-            self._check_html_options()
-            return page(self.title, panels).encode()
-        return figures.render_vector_figure(title, panels, kind, self.config.width, self.config.title)
-
-    def draw(self) -> matplotlib.figure.Figure:
-        """Return the figure as `render` writes it to a PDF."""
-        from fedsim.analysis.notebook import NotebookFigure
-
-        figure = NotebookFigure()
-        figures.draw_paper_figure(figure, self.panels, self.config.width, self.config.title)
-        return figure
-
-    def _check_html_options(self) -> None:
-        given = [f"--{name}" for name in ("xlim", "ylim", "ylabel") if getattr(self.config, name) is not None]
-        if given := given + ["a setting as --x"] * bool(self._x_key):
-            raise ScenarioError(f"--out: an HTML figure does not support {given[0]}; write a .pdf, .svg or .png")
-
-    def render_panels(self, kind: FigureFormat) -> dict[str, bytes]:
-        """Render each subplot of a figure as its own file, and return the contents by a name based on its title."""
-        return {re.sub(r"\W+", "-", panel.title).strip("-"): self.render(kind, panel) for panel in self.panels}
-
-
-def _pick_runs_to_plot(runs: Sequence[RecordedRun]) -> list[RecordedRun]:
-    """Return one successful run per seed. Unsuccessful runs are plotted only if none succeeded."""
-    picked = [*pick_run_per_seed(runs).values()]
-    return [run for run in picked if run.succeeded] or picked
-
 
 def _to_percent(subplot: MetricSubplot) -> MetricSubplot:
     curves = {
@@ -311,12 +249,3 @@ def _to_percent(subplot: MetricSubplot) -> MetricSubplot:
         for label, curve in subplot.curves.items()
     }
     return replace(subplot, curves=curves, in_percent=True)
-
-
-def write_study_figure(folder: Path, runs: Iterable[RunResult], config: Figure) -> None:
-    """Plot the metric curves of a comparison or sweep to figure.pdf. Log a warning if no run has a requested metric."""
-    rows = tuple(read_run_folders(run.folder for run in runs))
-    try:
-        atomic_write(folder / FIGURE_FILE, MetricCurvesFigure(None, rows, config).render("pdf"))
-    except ScenarioError as error:  # Training has finished, so this should not fail the command.
-        log.warning("%s was not written: %s", FIGURE_FILE, error)

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
+import numpy as np
+
+from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.facts import Settings
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.methods import Preparation, add_setting
-from fedsim.analysis.tuning import GridSearchResults
-from fedsim.analysis.views.table import Table
+from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
+from fedsim.analysis.views.chart import Tile, TileMap, label_positions
+from fedsim.analysis.views.table import Table, format_hyperparameter_value
+from fedsim.metrics.registry import higher_is_better
 
 
 def list_preparations(settings: Settings) -> dict[str, Preparation]:
@@ -36,3 +43,37 @@ def build_trials_table(tuning: GridSearchResults, results: Results) -> Table:
     """Return every trial's score, under the methods' names."""
     table, names = tuning.as_table(), results.titles
     return replace(table, rows=tuple((names.get(str(label), label), *cells) for label, *cells in table.rows))
+
+
+def chart_trials(name: str, tuning: GridSearchResults, label: str) -> TileMap:
+    """Return a method's validation scores against its rates."""
+    ranked, metric = tuning.rank_trials(label), tuning.metric
+    keys = sorted(ranked[0].values, key=lambda key: (key != "client.lr", key != "strategy.server_lr"))[:2]
+    ticks = [_list_ticks([trial.values[key] for trial in ranked]) for key in keys]
+    cells: dict[tuple[int, ...], TuningCandidateResult] = {}
+    for trial in ranked:
+        place = [values.index(trial.values[key]) for key, values in zip(keys, ticks, strict=True)]
+        cells.setdefault((*place, 0)[:2], trial)
+    # Ranks, because one collapsed trial would otherwise give all good ones the same color.
+    sign = 1 if higher_is_better(metric) else -1
+    order = np.unique([sign * trial.mean for trial in cells.values() if trial.has_score])
+    tiles = {}
+    for (x, y), trial in cells.items():
+        tiles[x, y] = Tile(None, text="×")
+        if trial.has_score:
+            depth = float(1 + np.searchsorted(order, sign * trial.mean)) / len(order)
+            text = choose_digits(trial.mean, metric).format(trial.mean)
+            tiles[x, y] = Tile(0, 0.08 + 0.92 * depth, text, is_framed=trial is ranked[0])
+    texts = [[f"{v:.3g}" if type(v) is float else format_hyperparameter_value(v) for v in values] for values in ticks]
+    axes = [*map(label_positions, keys, texts), label_positions("", [])]
+    notes = (
+        f"score: {tuning.selection_metric_text}",
+        "darker is better; ×: diverged; framed: chosen",
+        "a cell shows its best trial's mean, and a search chooses among the trials to which it gave the most seeds",
+    )
+    return TileMap(f"{name}: {tuning.get_verdict(label)}", axes[0], axes[1], tiles, notes)
+
+
+def _list_ticks(values: Sequence[Any]) -> list[Any]:
+    distinct = [value for index, value in enumerate(values) if value not in values[:index]]
+    return sorted(distinct) if all(isinstance(value, int | float) for value in distinct) else sorted(distinct, key=str)

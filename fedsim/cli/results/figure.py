@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Annotated
 
@@ -57,7 +58,7 @@ def figure(
     --------
     fedsim figure runs/short --y test_accuracy,test_loss --out figure.pdf
     """
-    from fedsim.analysis.publish import choose_figure_format, open_figure
+    from fedsim.analysis.publish import choose_figure_format, open_figure, render_figure
     from fedsim.system.files import atomic_write
 
     kind = choose_figure_format(out)
@@ -65,7 +66,8 @@ def figure(
     labels = {"title": title, "xlabel": xlabel, "ylabel": ylabel, "percent": percent or None}
     limits = {"xlim": _parse_limits(xlim, "--xlim"), "ylim": _parse_limits(ylim, "--ylim")}
     with open_figure(what, parse_where_options(where), store, {**options, **labels, **limits}) as curves:
-        parts = curves.render_panels(kind) if each else {"": curves.render(kind)}
+        named = {re.sub(r"\W+", "-", panel.title).strip("-"): panel for panel in curves.panels}
+        parts = {name: render_figure(curves, kind, named.get(name)) for name in (named if each else [""])}
         excluded, rows = curves.excluded_runs_note, curves.runs.runs
     for panel_name, content in parts.items():
         path = out.with_stem(f"{out.stem}-{panel_name}") if panel_name else out

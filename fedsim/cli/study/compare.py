@@ -149,12 +149,12 @@ def compare(
         JSON_FILE,
         MARKDOWN_FILE,
         PDF_FILE,
+        PICTURE_FILE,
         PNG_FILE,
         TABLE_CSV_FILE,
         TEX_FILE,
     )
     from fedsim.analysis.comparison_grid import ComparisonGrid
-    from fedsim.analysis.pictures.tuning import PICTURE_FILE
     from fedsim.analysis.tuning import TUNING_FILE as TUNING
     from fedsim.analysis.views.comparison import build_answer, build_details
     from fedsim.study.compare import compare as run_all
@@ -229,7 +229,7 @@ def _naming_the_across_option() -> Iterator[None]:
 def _print_grid(grid: ComparisonGrid) -> None:
     from fedsim.analysis.comparison_files import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
     from fedsim.analysis.comparison_grid import SETTINGS_FOLDER, format_grid_as_text
-    from fedsim.analysis.views.curves import FIGURE_FILE
+    from fedsim.analysis.publish import FIGURE_FILE
 
     for label, comparison in grid.comparisons.items():
         if comparison.tuning is not None and comparison.tuning.budget is None:

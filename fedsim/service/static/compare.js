@@ -92,6 +92,7 @@ export function showCompare(main, params) {
       const noMetric = result.runs.length ? "" : "None of these runs reports this metric. ";
       const noAxis = result.runs.length && result.runs.every((run) => run.x.every((x) => x === null)) ? "None of these runs reports the values for this x axis; choose another. " : "";
       chart.hint.textContent = noMetric + noAxis + (result.averaged ? `${result.averaged.curves}${several && view.seeds ? "; " : ""}` : "") + (several && view.seeds ? `mean over seeds${result.band === "none" ? "" : `; band: ${BANDS[result.band]}`}` : "");
+      chart.hint.textContent = [chart.hint.textContent, ...(result.notes ?? [])].filter(Boolean).join("; ");
       chart.refresh();
       table.replaceChildren(...differences(result, view));
     }

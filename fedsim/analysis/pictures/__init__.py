@@ -1,1 +1,0 @@
-"""Heat maps for reports: participation and cluster membership by client and round."""

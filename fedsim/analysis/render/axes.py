@@ -1,0 +1,192 @@
+"""Draw one chart on Matplotlib axes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from textwrap import fill
+from typing import Any
+
+import numpy as np
+from matplotlib import colormaps
+from matplotlib.axes import Axes
+from matplotlib.collections import LineCollection
+from matplotlib.colors import ListedColormap
+from matplotlib.patches import Patch, Rectangle
+from matplotlib.patheffects import withStroke
+from matplotlib.ticker import EngFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
+
+from fedsim.analysis.render.palette import COLORS, get_line_style
+from fedsim.analysis.views.chart import (
+    MAX_LABELED_CLIENTS,
+    Diagram,
+    ForestPlot,
+    HeatMap,
+    MetricSubplot,
+    Picture,
+    TileMap,
+    needs_log_x_axis,
+)
+from fedsim.metrics.registry import get_metric_or_placeholder
+from fedsim.system.plot_style import AXIS_COLOR, TEXT_COLOR, label_log_axis_with_plain_numbers
+from fedsim.system.terminal import escape_control_characters
+
+GRID_COLOR = "#E8E8E8"
+_HALO = [withStroke(linewidth=3, foreground="white")]
+
+
+def draw_chart(axes: Axes, panel: Picture, styles: Mapping[str, int], scale: float = 1.0) -> None:
+    """Draw a chart. `styles` are by the curves' labels, and `scale` multiplies line and marker sizes."""
+    axes.set(title=fill(escape_control_characters(panel.title), 56), axisbelow=True)
+    match panel:
+        case ForestPlot():
+            _draw_forest_plot(axes, panel, styles, scale)
+            return
+        case MetricSubplot():
+            _draw_curves(axes, panel, styles, scale)
+        case TileMap():
+            _draw_tiles(axes, panel)
+        case HeatMap():
+            _draw_heat_map(axes, panel)
+        case Diagram():
+            _draw_diagram(axes, panel)
+    for axis, set_limits, options in ((axes.xaxis, axes.set_xlim, panel.x), (axes.yaxis, axes.set_ylim, panel.y)):
+        if options.label is not None:
+            axis.set_label_text(options.label)
+        if options.ticks is not None:
+            axis.set_ticks(list(options.ticks), list(options.ticks.values()))
+            axis.set_minor_locator(NullLocator())
+            if len(options.ticks) > 8:
+                axis.set_tick_params(labelsize=7)
+        if options.limits is not None:
+            set_limits(options.limits)
+
+
+def share_axes(drawn: Sequence[tuple[Axes, Picture]]) -> None:
+    """Give the subplots that show one metric on one dataset the same axes."""
+    by_metric: dict[object, list[Axes]] = {}
+    for axes, panel in drawn:
+        if isinstance(panel, MetricSubplot) and panel.setting:
+            by_metric.setdefault((panel.metric, panel.dataset), []).append(axes)
+    for first, *others in by_metric.values():
+        x, y = np.array([(axes.get_xlim(), axes.get_ylim()) for axes in (first, *others)]).swapaxes(0, 1)
+        for axes in others:
+            axes.sharex(first)
+            axes.sharey(first)
+        first.set(xlim=(x.min(), x.max()), ylim=(y.min(), y.max()))
+
+
+def _draw_curves(axes: Axes, panel: MetricSubplot, styles: Mapping[str, int], scale: float) -> None:
+    """Draw mean curves and their confidence bands on matplotlib axes. `scale` multiplies line and marker sizes."""
+    log_floor = panel.log_y_axis_lower_limit
+    for label, curve in panel.curves.items():
+        style = get_line_style(styles.get(label, 0))
+        # Zero cannot be shown on a log axis.
+        mean = np.where(curve.mean > 0, curve.mean, np.nan) if log_floor else curve.mean
+        if np.isfinite(curve.high).any():
+            low = np.maximum(curve.low, log_floor) if log_floor else curve.low
+            axes.fill_between(curve.rounds, low, curve.high, color=style["color"], alpha=0.16, lw=0)
+            if len(curve.rounds) == 1:  # A band around one point has no area.
+                axes.vlines(curve.rounds, low, curve.high, color=style["color"], lw=scale)
+        marker = "o" if len(curve.rounds) <= 3 or panel.x.ticks else ""  # A short curve is hard to see without.
+        axes.plot(curve.rounds, mean, lw=1.7 * scale, marker=marker, ms=4 * scale, **style)
+    if panel.target is not None:
+        axes.axhline(panel.target, color=AXIS_COLOR, lw=1, ls=":")
+        _write_above(axes, f"target {panel.target:.10g}", panel.target, 3, color="#6A6A6A", fontsize="small")
+    if log_floor:
+        _set_log_y_axis(axes, panel)
+    axes.set(xlabel=panel.x_label, ylabel=panel.unit)
+    if get_metric_or_placeholder(panel.metric).is_count and not log_floor:
+        axes.yaxis.set_major_locator(MaxNLocator(integer=True))
+    axes.xaxis.set_major_locator(MaxNLocator(integer=panel.x_axis == "round", nbins=7))
+    if needs_log_x_axis(panel) if panel.x.is_log is None else panel.x.is_log:
+        axes.set_xscale("log", nonpositive="mask")
+        label_log_axis_with_plain_numbers(axes.xaxis)
+    if panel.x_axis != "round" and get_metric_or_placeholder(panel.x_axis).unit == "bytes":
+        axes.xaxis.set_major_formatter(EngFormatter("B", sep=" "))
+    axes.margins(x=0.08 if panel.x.ticks else 0.01)
+    axes.grid(axis="y", color=GRID_COLOR, lw=0.8)
+
+
+def _write_above(axes: Axes, text: str, y: float, points: float, **font: Any) -> None:
+    axes.annotate(text, (0.012, y), (0, points), ("axes fraction", "data"), "offset points", **font)
+
+
+def _set_log_y_axis(axes: Axes, panel: MetricSubplot) -> None:
+    """Make a plot's y axis logarithmic, starting slightly below the lowest mean curve, with plain tick labels."""
+    low, high = panel.positive_y_range
+    axes.set_yscale("log")
+    label_log_axis_with_plain_numbers(axes.yaxis)
+    axes.set_ylim(bottom=low / 1.35)
+    if high / low < 100:
+        axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+        axes.yaxis.set_minor_formatter(NullFormatter())
+
+
+def _draw_forest_plot(axes: Axes, panel: ForestPlot, styles: Mapping[str, int], scale: float) -> None:
+    """Draw each strategy's difference to the baseline as a dot with a confidence interval, one per row."""
+    count = len(panel.rows)
+    axes.axvline(0, color=AXIS_COLOR, lw=1)
+    for row, (label, difference) in enumerate(panel.rows.items()):
+        color = get_line_style(styles.get(label, row))["color"]
+        axes.plot([difference.low, difference.high], [row, row], color=color, lw=2.4 * scale, solid_capstyle="round")
+        filled = color if difference.sign_if_significant else "white"
+        axes.plot([difference.mean], [row], ls="", marker="o", ms=7.5 * scale, mfc=filled, mec=color, mew=1.8 * scale)
+        _write_above(axes, label, row, 6 * scale, va="bottom", path_effects=_HALO)
+    axes.set_yticks([])
+    axes.set_ylim(count - 0.5, -0.75)
+    axes.spines["left"].set_visible(False)
+    axes.set(xlabel="mean over seeds with 95 % interval; filled: the interval excludes zero")
+    axes.margins(x=0.08)
+    axes.grid(axis="x", color=GRID_COLOR, lw=0.8)
+
+
+def _draw_tiles(axes: Axes, panel: TileMap) -> None:
+    size = min(8.5, 70 / len(panel.x.ticks or [0]))
+    for (x, y), tile in panel.tiles.items():
+        color = AXIS_COLOR if tile.style is None else get_line_style(tile.style)["color"]
+        square = partial(Rectangle, (x - 0.49, y - 0.49), 0.98, 0.98, in_layout=False)
+        axes.add_artist(square(facecolor=color, alpha=tile.strength, lw=0))
+        if tile.is_hatched:
+            axes.add_artist(square(fill=False, edgecolor=color, hatch="///", lw=0, alpha=0.55))
+        if tile.is_framed:
+            axes.add_artist(square(fill=False, edgecolor=COLORS[4], lw=2.5, clip_on=False, zorder=3))
+        ink = "white" if tile.strength > 0.75 else "black"
+        axes.text(x, y, tile.text, ha="center", va="center", fontsize=size, color=ink, in_layout=False)
+        axes.text(x + 0.45, y - 0.45, tile.marks, ha="right", va="bottom", fontsize=7, path_effects=_HALO)
+    for place, name in panel.names.items():
+        axes.text(*place, name, ha="center", va="center", fontsize=8.5, fontweight="bold", path_effects=_HALO)
+    axes.tick_params(length=0)
+
+
+def _draw_heat_map(axes: Axes, panel: HeatMap) -> None:
+    colors: dict[str, Any] = {"cmap": "Blues", "vmin": 0}
+    if panel.values.dtype.kind == "i":
+        own = [COLORS[k % len(COLORS)] for k in range(panel.values.max() + 1)]
+        colors = {"cmap": ListedColormap(own), "vmin": -0.5, "vmax": len(own) - 0.5}
+        if len(own) <= len(COLORS):
+            handles = [Patch(color=color, label=f"cluster {k}") for k, color in enumerate(own)]
+            axes.legend(handles=handles, loc="upper left", bbox_to_anchor=(1.0, 1.0), fontsize=8)
+    edges = np.array(panel.rounds) - 0.5, np.array(panel.clients) - 0.5
+    axes.pcolormesh(*edges, np.ma.masked_less(panel.values, 0), **colors)
+    axes.invert_yaxis()
+    axes.locator_params(integer=True)
+
+
+def _draw_diagram(axes: Axes, panel: Diagram) -> None:
+    width = 400 / (len(panel.lines) + 400)
+    axes.add_collection(LineCollection(panel.lines, colors="0.75" if panel.nodes else TEXT_COLOR, lw=width, zorder=1))
+    axes.margins(0.08)
+    if not panel.nodes:
+        return
+    x, y, scores = np.array(panel.nodes, float).T
+    worst, best = panel.scale.limits or (0, 1)
+    ramp = colormaps["viridis" if worst <= best else "viridis_r"].with_extremes(bad="white")
+    has_labels = len(x) <= MAX_LABELED_CLIENTS
+    dots = axes.scatter(x, y, 90 if has_labels else 30, scores, cmap=ramp, edgecolors="0.4", lw=0.5, plotnonfinite=True)
+    dots.set_clim(min(worst, best), max(worst, best))
+    for client in range(len(x) * has_labels):
+        axes.annotate(str(client), (x[client], y[client]), (0, 6), textcoords="offset points", ha="center", fontsize=7)
+    axes.set_aspect("equal", adjustable="datalim")
+    axes.set_axis_off()
+    axes.figure.colorbar(dots, ax=axes, shrink=0.75, label=panel.scale.label)
