@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal
 from typing import Literal
 
@@ -39,6 +39,7 @@ class ClientNames:
     ----------
     names : the name of each position, or None if the clients have none.
     is_stored_reading : whether the run began before release 0.6, and so reads its files by position as it did then.
+    reads_only_pairs : whether it began before release 0.7, and so ignores the further columns of an edge list.
 
     Examples
     --------
@@ -51,18 +52,20 @@ class ClientNames:
 
     names: tuple[str, ...] | None = None
     is_stored_reading: bool = False
+    reads_only_pairs: bool = False
 
     @classmethod
     def create(cls, names: Sequence[str] | None = None, first_format: int | None = None) -> ClientNames:
         """Return the names for a run that began in `first_format`, or else for the run that is being loaded."""
         if (first_format := first_format or get_first_format()) is not None and first_format < 5:
-            return cls(is_stored_reading=True)
+            return cls(is_stored_reading=True, reads_only_pairs=True)
         are_positions = names is None or all(name == str(position) for position, name in enumerate(names))
-        return cls() if names is None or are_positions else cls(tuple(names))
+        known = None if names is None or are_positions else tuple(names)
+        return cls(known, reads_only_pairs=first_format is not None and first_format < 6)
 
     def select(self, first: int, size: int) -> ClientNames:
         """Return the names of consecutive clients."""
-        return self if self.names is None else ClientNames(self.names[first : first + size])
+        return self if self.names is None else replace(self, names=self.names[first : first + size])
 
     def find(self, labels: Sequence[str], count: int, ids: ClientIds | None = None) -> ClientMatch:
         """Find some of `count` clients. Without `ids`, the labels are names, unless more of them fit as positions."""

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Problem
-from fedsim.core.client_names import UNKNOWN, ClientIds, ClientNames, parse_whole_number
+from fedsim.core.client_names import UNKNOWN, ClientIds, ClientMatch, ClientNames, parse_whole_number
 from fedsim.tabular.cells import find_matching_columns, read_cells
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
 from fedsim.tabular.formats import TableFormatOptions, list_table_format_candidates
@@ -23,7 +23,7 @@ HEADERS = (("source", "target"), ("from", "to"), ("src", "dst"), ("u", "v"))
 _ID = re.compile(r"[0-9]{1,18}(?![.,]000$)(?:[.,]0+)?|[0-9](?:\.[0-9]+)?[eE]\+?0?[0-9]")
 """A client id, perhaps written as a float, as NumPy does. 1.000 is not accepted, because it may mean a thousand."""
 _NO_CELLS, _ONE_CELL = "empty or read as a comment", "holding only one cell"
-_WEIGHT = re.compile(r"[-+]?\.?[0-9]|\{")
+NUMBER_START = re.compile(r"[-+]?\.?[0-9]|\{")
 
 
 def read_edges(
@@ -49,7 +49,14 @@ def read_edges(
     if not strict:
         rows = [(line, fields[:2]) for line, fields in rows if len(fields) >= 2]
     labels = list(dict.fromkeys(label for _, fields in rows for label in fields[:2]))
-    match = names.find(labels, num_clients, ids)
+    edges = look_up_ends(path, rows, labels, names.find(labels, num_clients, ids))
+    for text in filter(None, (skipped, describe_skipped_lines({_ONE_CELL: incomplete}))):
+        warn_once(path, text)
+    return edges
+
+
+def look_up_ends(path: Path, rows: list[Record], labels: list[str], match: ClientMatch) -> npt.NDArray[np.int64]:
+    """Return the two clients of each row, given the `match` of the `labels`. Raise ScenarioError for other rows."""
     position_of = dict(zip(labels, match.positions, strict=True))
     edges = [[position_of[label] for label in fields[:2]] for _, fields in rows]
     problems = [
@@ -58,8 +65,6 @@ def read_edges(
         if (message := _find_edge_row_error(fields, ends, match.allowed))
     ]
     raise_if_file_has_problems(path, problems)
-    for text in filter(None, (skipped, describe_skipped_lines({_ONE_CELL: incomplete}))):
-        warn_once(path, text)
     warn_about_reading(path, match.warning)
     return np.array(edges, np.int64).reshape(-1, 2)
 
@@ -111,7 +116,7 @@ def _read_edge_rows(path: Path) -> tuple[list[Record], str | None]:
     records = max(sheets, key=lambda sheet: sum(bool(fields and _ID.fullmatch(fields[0])) for _, fields in sheet))
     rows = [(line, fields) for line, fields in records if fields]
     # Titles and the header have no number among their first two fields.
-    numeric = (index for index, (_, fields) in enumerate(rows) if any(map(_WEIGHT.match, fields[:2])))
+    numeric = (index for index, (_, fields) in enumerate(rows) if any(map(NUMBER_START.match, fields[:2])))
     start = next(numeric, 0)
     if by_header := _read_rows_by_header(path, rows):
         return by_header
@@ -121,7 +126,7 @@ def _read_edge_rows(path: Path) -> tuple[list[Record], str | None]:
         _NO_CELLS: [line for line, fields in records if not fields and line < end],
     }
     if start:  # Below a header, text in further columns is a remark.
-        rows = [(line, [*fields[:2], *filter(_WEIGHT.match, fields[2:])]) for line, fields in rows[start:]]
+        rows = [(line, [*fields[:2], *filter(NUMBER_START.match, fields[2:])]) for line, fields in rows[start:]]
     return rows, describe_skipped_lines(skipped)
 
 
@@ -153,7 +158,8 @@ def _find_edge_row_error(fields: list[str], ids: list[int], allowed: str) -> str
     if len(ids) < 2:
         return f"an edge must be two client ids, got {text}"
     if len(fields) > 2:
-        return f"an edge must be only two client ids, got {text}; remove any weights, because `mixing` sets them"
+        advice = "name the columns in a header, set `round_s` for times, or remove any weights, which `mixing` sets"
+        return f"an edge must be only two client ids, got {text}; {advice}"
     if UNKNOWN in ids:
         return f"an edge must be two client ids ({allowed}), got {text}"
     return f"an edge must join two different clients, got {text}" if ids[0] == ids[1] else None

@@ -1,7 +1,7 @@
 """The communication graph between clients, and the base class of topologies.
 
 A graph is a set of arcs, which are directed edges (receiver, sender). An undirected graph holds both directions of
-every edge. Only `one_peer_exponential` is directed. A random graph is redrawn, up to 100 times, until it is connected.
+every edge. A random graph is redrawn, up to 100 times, until it is connected.
 """
 
 from __future__ import annotations
@@ -156,8 +156,8 @@ def _generate_topology_graph(
     allow_disconnected: bool,
 ) -> Graph:
     """Build the communication graph for gossip, and cache it. A random graph is redrawn until it is connected."""
-    # `input_hash` is used only as part of the cache key, so that a changed edge list file is read again.
-    world = EnvironmentInfo(seed, num_clients, folder=folder, client_names=names)
+    # `input_hash` is part of the cache key, so that a changed edge list file is read again.
+    world = EnvironmentInfo(seed, num_clients, folder=folder, input_hash=input_hash, client_names=names)
     if topology.has_disconnected_rounds:
         return topology.draw(world, number)
     for attempt in range(ATTEMPTS):

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import lru_cache
+from hashlib import sha256
 from math import isqrt
 from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 import numpy as np
-import numpy.typing as npt
-from annotated_types import Ge, Le
+from annotated_types import Ge, Gt, Le
 
 from fedsim.core import EnvironmentInfo, ScenarioError, rng
-from fedsim.core.client_names import ClientIds
+from fedsim.core.client_names import ClientIds, ClientNames
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.graphs.edge_list import read_edges
 from fedsim.graphs.graph import Graph, Problems, Topology, build_directed_graph, build_undirected_graph, from_networkx
+from fedsim.graphs.listed_edges import ListedEdges, read_listed_edges
 from fedsim.graphs.sampled import Sampled
+from fedsim.tabular.decoding import read_bytes
 
 Count = Annotated[int, Ge(1)]
 Probability = Annotated[float, Ge(0), Le(1)]
@@ -246,39 +249,77 @@ class EdgeList(Topology):
     pairs: tuple[tuple[Annotated[int, Ge(0)], Annotated[int, Ge(0)]], ...] | None = None
     """The edges, e.g. [[0, 1], [1, 2]]; client ids from 0."""
     path: InputPath | None = None
-    """A file with two clients per line, separated by spaces, a comma or a semicolon; # starts a comment."""
+    """A GraphML or GML file, or a table with two clients per row and perhaps the columns `type` and `time`."""
     client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
     """Whether `path` gives the data's client names, or positions from 0. By default, names are tried first."""
+    directed: bool | None = field(default=None, metadata=ADDED_LATER)
+    """Whether models go only from an edge's first client to its second. By default, they do if the file says so."""
+    round_s: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    """For timed contacts: the seconds that a round covers. Round 1 begins at the first contact, and the list repeats."""
+
+    def __post_init__(self) -> None:
+        if self.round_s is not None:
+            object.__setattr__(self, "is_time_varying", True)
 
     def find_problems(self) -> Problems:
         """Yield a validation error unless the graph's edges are given either inline (`pairs`) or in a file (`path`)."""
         if (self.pairs is None) == (self.path is None):
             yield "", "give the edges as `pairs`, or as the `path` of a file; the graph needs exactly one of the two"
+        elif self.round_s is not None and self.path is None:
+            yield "round_s", "needs the `path` of a file with times; `pairs` have none"
 
     def find_problems_in(self, world: EnvironmentInfo) -> Problems:
         """Check that every edge joins two different, existing clients."""
-        try:
-            pairs = self._read_edge_pairs(world, strict=True)
-        except ScenarioError as error:
-            yield from (("path", line) for line in str(error).splitlines())
-            return
+        if self.path is not None:
+            try:
+                list_edges(self, world)
+            except ScenarioError as error:
+                yield from (("path", line) for line in str(error).splitlines())
+        pairs = np.array(self.pairs or (), np.int64).reshape(-1, 2)
         if len(pairs) and pairs.max() >= world.num_clients:
             yield "pairs", f"client ids go from 0 to {world.num_clients - 1}, got {pairs.min()} to {pairs.max()}"
         if (pairs[:, 0] == pairs[:, 1]).any():
             yield "pairs", "an edge must join two different clients"
 
-    def _read_edge_pairs(self, world: EnvironmentInfo, *, strict: bool) -> npt.NDArray[np.int64]:
-        if self.path is None:
-            return np.array(self.pairs or (), np.int64).reshape(-1, 2)
-        return read_edges(
-            resolve_path(self.path, world.folder), world.num_clients, world.client_names, self.client_ids, strict=strict
-        )
-
     def draw(self, world: EnvironmentInfo, key: int) -> Graph:
-        """Build the undirected graph from the edges listed in the scenario or in its file."""
+        """Build the graph of all listed edges, whatever their times."""
+        return list_edges(self, world).union
+
+    def get_graph(self, world: EnvironmentInfo, round: int, *, allow_disconnected: bool = False) -> Graph:
+        """Return a round's graph. Timed contacts need to connect the clients only over all rounds."""
+        whole = super().get_graph(world, 0 if self.round_s else round, allow_disconnected=allow_disconnected)
+        edges = list_edges(self, world)
+        if edges.is_directed and not (allow_disconnected or edges.is_strongly_connected):
+            text = "in this directed graph, some client's model cannot reach all others"
+            raise ScenarioError(f"{text}; give it more edges, or use them both ways with `directed: false`")
+        return whole if self.round_s is None else edges.select_round(round)
+
+
+def list_edges(topology: EdgeList, world: EnvironmentInfo) -> ListedEdges:
+    """Return the edges of a scenario or its file. A file is parsed again only if it has changed."""
+    content = world.input_hash
+    if topology.path is not None and not content:
+        content = sha256(read_bytes(resolve_path(topology.path, world.folder))).hexdigest()
+    return _read_edges(topology, world.num_clients, world.client_names, world.folder, content)
+
+
+@lru_cache(maxsize=8)
+def _read_edges(topology: EdgeList, count: int, names: ClientNames, folder: str, input_hash: str) -> ListedEdges:
+    if topology.path is None:
+        pairs = np.array(topology.pairs or (), np.int64).reshape(-1, 2)
+        return ListedEdges.create(count, pairs, bool(topology.directed))
+    path = resolve_path(topology.path, folder)
+    if names.reads_only_pairs:
         # A stored run may have weights: release 0.1 ignored them.
-        strict = not world.client_names.is_stored_reading
-        return build_undirected_graph(world.num_clients, self._read_edge_pairs(world, strict=strict))
+        pairs = read_edges(path, count, names, topology.client_ids, strict=not names.is_stored_reading)
+        return ListedEdges.create(count, pairs, directed=False)
+    world = EnvironmentInfo(0, count, client_names=names)
+    return read_listed_edges(path, world, topology.client_ids, topology.directed, topology.round_s)
+
+
+def has_directed_edges(topology: Topology, world: EnvironmentInfo) -> bool:
+    """Return whether a topology lists an edge that goes only one way."""
+    return isinstance(topology, EdgeList) and list_edges(topology, world).is_directed
 
 
 @dataclass(frozen=True, kw_only=True)

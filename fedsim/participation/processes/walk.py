@@ -34,7 +34,7 @@ from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import create_generator
 from fedsim.graphs.graph import Graph
-from fedsim.graphs.topology import AnyTopology, EdgeList, Ring
+from fedsim.graphs.topology import AnyTopology, EdgeList, Ring, has_directed_edges
 from fedsim.participation.config import Participation, prefix_error_keys_with_section
 
 STEPS_PER_BLOCK = 1024
@@ -190,6 +190,8 @@ class Walk(Participation):
 
     def _build_graph(self, world: EnvironmentInfo) -> Graph:
         try:
+            if has_directed_edges(self.topology, world):
+                raise ScenarioError("a Metropolis walk must be able to step back; set `directed: false`")
             return self.topology.get_graph(world, 0)
         except ScenarioError as error:
             raise ScenarioError(f"participation.topology: {error}") from error
@@ -197,7 +199,9 @@ class Walk(Participation):
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the client graph of the random walk is invalid or changes between rounds."""
         yield from prefix_error_keys_with_section("topology", self.topology.find_problems())
-        if self.topology.is_time_varying:
+        if isinstance(self.topology, EdgeList) and self.topology.round_s is not None:
+            yield "topology.round_s", "a random walk needs a fixed graph; remove this key"
+        elif self.topology.is_time_varying:
             text = f"a random walk needs a fixed graph, but {self.topology.kind} draws a new one in each round"
             yield "topology.kind", text
 
