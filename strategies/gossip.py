@@ -56,7 +56,7 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.state_serialization import SAVED_AS
 from fedsim.graphs.graph import Graph
 from fedsim.graphs.sampled import Sampled
-from fedsim.graphs.topology import AnyTopology, EdgeList, OnePeerExponential, Ring
+from fedsim.graphs.topology import AnyTopology, EdgeList, OnePeerExponential, Ring, has_directed_edges
 from fedsim.strategies.peers import exchange, mixing_matrix
 from fedsim.strategies.peers.ages import ModelAges
 from fedsim.strategies.peers.asynchronous_gossip import AsynchronousGossip, ClientTrainingSchedule, PendingMessages
@@ -215,7 +215,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
 
     @property
     def needs(self) -> tuple[str, ...]:
-        return ("rounds", "own_engine", "gradients") if self.tracking else ("rounds", "own_engine")
+        return ("rounds", "gradients") if self.tracking else ("rounds",)
 
     def create_client_hooks(self) -> tuple[ClientHooks, ...]:
         return (TrackGradients(),) if self.tracking else ()
@@ -249,7 +249,10 @@ class Gossip(TracksExplicitKeys, PeerRule):
                 yield "topology", str(error).removeprefix("strategy.topology: ")
 
     def get_graph(self, world: EnvironmentInfo, round: int) -> Graph:
-        """Return a round's graph over all clients. Raise ScenarioError if it is disconnected."""
+        """Return a round's graph over all clients. Raise ScenarioError if it is disconnected or unfit."""
+        if self.tracking and has_directed_edges(self.topology, world):
+            text = "`tracking` needs an undirected graph, so that the clients' corrections cancel"
+            raise ScenarioError(f"strategy.topology: {text}; set `directed: false`, or turn tracking off")
         try:
             return self.topology.get_graph(world, round, allow_disconnected=self.allow_disconnected)
         except ScenarioError as error:
@@ -299,6 +302,8 @@ class Gossip(TracksExplicitKeys, PeerRule):
         posted = exchange.post_messages(live, self.asynchronous, world.seed, round, client_weights)
         pending = state.pending.concatenate(posted)
         merged, rest = exchange.split_ready_messages(pending, self.asynchronous, round, present, world.num_clients)
+        if self.asynchronous is not None and self.asynchronous.max_waiting is not None:
+            rest = exchange.keep_newest(rest, self.asynchronous.max_waiting, round)
         rows = mixing_matrix.build_mixing_matrix(
             merged.receivers,
             merged.senders,

@@ -43,7 +43,7 @@ class SharedRound:
         by_node = sorted((call[0], host, k) for host, job in jobs.items() for k, call in enumerate(job.calls))
         self._requests = [(host, position) for _, host, position in by_node]
         self.host_seconds: dict[int, float] = defaultdict(float)
-        self.published: list[Any] = []
+        self.published: list[tuple[int, Any]] = []
         self.moved_clients = 0
         self.awaited_host = 0
         """The host for which the driver waited last, which is the lost one after a LostError."""
@@ -131,7 +131,7 @@ class SharedRound:
         def receive(host: int) -> dict[tuple[int, int], Any]:
             positions, reference = sent.pop(host)
             parcel, published = self._wait(host, reference)
-            self.published += published
+            self.published += [(host, location) for location in published]
             replies = self._pool.read(host, parcel)
             return {(host, position): reply for position, reply in zip(positions, replies, strict=True)}
 

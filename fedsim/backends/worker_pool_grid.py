@@ -101,8 +101,8 @@ class WorkerPoolGrid(NodeGrid):
         self.costs = RoundCosts(example_s, 4 * size, self.call_s, SHARED_MEMORY_BYTES_PER_S)
         self.moved_clients = 0
         self.host_by_node = {node: host for host, nodes in enumerate(self.nodes_by_host) for node in nodes}
-        self.published: list[Any] = []
-        """References to what the nodes published in the last phase. The driver never reads it."""
+        self.published: list[tuple[int, Any]] = []
+        """Each host that published something in the last phase, with its location. The driver never reads it."""
         self._jobs: dict[int, WorkerRoundJob] = {}
         self._lost: set[int] = set()
         self._losses: Counter[tuple[int, int]] = Counter()
@@ -190,7 +190,11 @@ class WorkerPoolGrid(NodeGrid):
     def send_job(self, job: WorkerRoundJob, parcel: Any) -> Any:
         """Send one host its packed requests, and return a reference to wait for."""
         method = "handle_all" if self._shared_round is None else "begin_requests"
-        return self.hosts.call(job.host, method, parcel, *self.published)
+        return self.hosts.call(job.host, method, parcel, *self.locate_publications(job))
+
+    def locate_publications(self, job: WorkerRoundJob) -> list[Any]:
+        """Return where a job finds what was published. On one machine, it reads only the memory that it needs."""
+        return [location for _, location in self.published]
 
     def _mark_crashing_clients(self, job: WorkerRoundJob) -> None:
         """Mark the clients that crashed their worker process in this round, so that the retry skips them."""
@@ -227,7 +231,7 @@ class WorkerPoolGrid(NodeGrid):
                 return result
         return use(self._wait_for_jobs())
 
-    def _end_round(self, seconds: Mapping[int, float], published: list[Any]) -> None:
+    def _end_round(self, seconds: Mapping[int, float], published: list[tuple[int, Any]]) -> None:
         self._jobs = {}
         self.host_seconds = {f"host-{host}": seconds[host] for host in sorted(seconds)}
         self.published = published
@@ -237,7 +241,7 @@ class WorkerPoolGrid(NodeGrid):
         answers, seconds, published = [], {}, []
         for host, job in sorted(self._jobs.items()):
             replies, seconds[host], references = self._wait_for_job_result(job)
-            published += references
+            published += [(host, location) for location in references]
             answers += [(call[0], key, reply) for call, key, reply in zip(job.calls, job.keys, replies, strict=True)]
         # Only the training itself can move to another host.
         training = [reply.seconds["train"] for *_, reply in answers if isinstance(reply, Reply)]

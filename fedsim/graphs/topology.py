@@ -255,7 +255,7 @@ class EdgeList(Topology):
     directed: bool | None = field(default=None, metadata=ADDED_LATER)
     """Whether models go only from an edge's first client to its second. By default, they do if the file says so."""
     round_s: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
-    """For timed contacts: the seconds that a round covers. Round 1 begins at the first contact, and the list repeats."""
+    """For timed contacts: the seconds of a round. Round 1 begins at the first contact, and the list repeats."""
 
     def __post_init__(self) -> None:
         if self.round_s is not None:

@@ -11,7 +11,7 @@ the clients whose published models it needs.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -25,7 +25,7 @@ from fedsim.backends.grid import cast_replies_to_flower_messages
 from fedsim.core import ClusterLostError, Cohort, EnvironmentInfo, Failure, Reply, rng
 from fedsim.core.contracts import Ids, Vector
 from fedsim.strategies.gossip import Gossip, GossipState
-from fedsim.strategies.peers.exchange import GossipExchangeResult
+from fedsim.strategies.peers.exchange import GossipExchangeResult, drop_unread
 from fedsim.strategies.peers.planning import RoundPlan, plan_merge, plan_round
 
 OFFER_MESSAGE_TYPE = f"{MessageType.TRAIN}.offer"
@@ -91,6 +91,8 @@ class GossipStrategy(Strategy):
         self.participation = participation
         self.num_nodes = num_nodes
         self.client_weights = client_weights
+        self.last_rounds: Vector | None = None
+        """For each client, a round after which it is never present, so that its mail can be dropped."""
         self.state: GossipState | None = None
         self._round: _RoundInProgress | None = None
 
@@ -157,7 +159,12 @@ class GossipStrategy(Strategy):
             self.rule, current.plan, self.environment_info, trained, self.client_weights
         )
         current.exchange = exchange
-        waiting = earlier.concatenate(exchange.delayed)
+        delayed = exchange.delayed
+        if self.last_rounds is not None:
+            delayed = drop_unread(delayed, self.last_rounds, server_round)
+            pending = drop_unread(current.state.pending, self.last_rounds, server_round)
+            current.state = replace(current.state, pending=pending)
+        waiting = earlier.concatenate(delayed)
         connected = np.union1d(exchange.live.senders, exchange.live.receivers)
         count, contents = self.num_nodes, {}
         for node in np.unique(np.concatenate([trained, exchange.rows.clients, waiting.receivers]) % count).tolist():

@@ -230,6 +230,9 @@ def list_memory_and_disk_needs(experiment: Experiment, cohorts: CohortSizeEstima
         size_note = f"{population.num_clients:,} clients x {4 * size:,} bytes"
         resource = "ram" if need is None else need.tier
         yield ResourceRequirement("client models", 4 * size * population.num_clients, resource, size_note)
+        if rule.asynchronous is not None and (limit := rule.asynchronous.max_waiting):
+            note = f"at most {limit:,} for each of {size_note}"
+            yield ResourceRequirement("waiting models", 4 * size * population.num_clients * limit, "ram", note)
     else:
         # Large replies are added as they arrive, and the driver then holds the totals and one reply.
         held = min(nodes, max(2, MAX_HELD_BYTES // max(1, 16 * size)))

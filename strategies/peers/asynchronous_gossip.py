@@ -14,6 +14,7 @@ import numpy as np
 from annotated_types import Ge, Le, Len
 
 from fedsim.core import rng
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.core.contracts import Ids
 
@@ -65,10 +66,15 @@ class AsynchronousGossip:
     """The delay of a message."""
     loss: Annotated[float, Ge(0), Le(1)] = 0.0
     """The probability that a message is lost."""
+    max_waiting: Annotated[int, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
+    """The most models that wait at one client for a later tick; the oldest are dropped. null keeps all."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         if self.interval[0] > self.interval[1]:
             yield "interval", f"must be [lowest, highest] with lowest <= highest, got {list(self.interval)}"
+        if self.max_waiting is not None and self.max_waiting < self.buffer - 1:
+            text = f"must be at least {self.buffer - 1}, so that a buffer of {self.buffer} can fill"
+            yield "max_waiting", f"{text}, got {self.max_waiting}"
 
     def create_training_schedule(self, seed: int, num_clients: int) -> ClientTrainingSchedule:
         """Draw the round (tick) in which each client first trains in asynchronous gossip."""

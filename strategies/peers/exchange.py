@@ -84,6 +84,20 @@ def split_ready_messages(
     return pending.select(np.flatnonzero(ready)), pending.select(np.flatnonzero(~ready))
 
 
+def keep_newest(pending: PendingMessages, limit: int, round: int) -> PendingMessages:
+    """Keep the messages in flight, and the `limit` that were sent last among those that wait at each client."""
+    arrived = np.flatnonzero(pending.arrival <= round)
+    arrived = arrived[np.lexsort((-pending.sent[arrived], pending.receivers[arrived]))]
+    receivers = pending.receivers[arrived]
+    rank = np.arange(len(arrived)) - receivers.searchsorted(receivers)
+    return pending.select(np.delete(np.arange(len(pending)), arrived[rank >= limit]))
+
+
+def drop_unread(pending: PendingMessages, last_rounds: Vector, round: int) -> PendingMessages:
+    """Drop the messages that wait at a client that will never be present again."""
+    return pending.select(np.flatnonzero((pending.arrival > round) | (last_rounds[pending.receivers] > round)))
+
+
 def describe_exchange(
     rows: SparseMixingMatrix, attempted: int, live: Graph, pending: PendingMessages, rest: PendingMessages, round: int
 ) -> GossipExchangeResult:

@@ -25,8 +25,7 @@ from fedsim.core.contracts import Ids, Vector
 MixingMethod = Literal["metropolis", "uniform"]
 VarianceTarget = Literal["all", "neighbours", "self"]
 DENSE = 256
-"""Up to this many clients, the spectral gap uses a full eigendecomposition. Larger graphs use power iteration."""
-ITERATIONS = 300
+"""Up to this many clients, the spectral gap uses a full eigendecomposition. Larger graphs use sparse solvers."""
 
 
 @dataclass(frozen=True)
@@ -86,11 +85,17 @@ class SparseMixingMatrix:
         np.add.at(dense, (self.receivers, self.senders), self.weights)
         return dense
 
+    def to_sparse(self, num_clients: int) -> Any:
+        """Return `to_dense` as a SciPy matrix."""
+        from scipy.sparse import csr_matrix
+
+        idle = np.setdiff1d(np.arange(num_clients), self.clients)
+        entries = np.append(self.receivers, idle), np.append(self.senders, idle)
+        return csr_matrix((np.append(self.weights, np.ones(len(idle))), entries), (num_clients, num_clients))
+
     def apply(self, values: Vector) -> Vector:
         """Multiply the gossip mixing matrix by a vector (N,) that has one value per client."""
-        mixed = values.copy()
-        if len(self.clients):
-            mixed[self.clients] = np.add.reduceat(self.weights * values[self.senders], self.starts[:-1])
+        mixed: Vector = self.to_sparse(len(values)) @ values
         return mixed
 
 
@@ -172,12 +177,13 @@ def compute_spectral_gap(window: Sequence[SparseMixingMatrix], num_clients: int)
     """Return 1 - |lambda_2|^(1/T) for the product of T mixing matrices; 0 for none, or a disconnected graph."""
     if not window or num_clients < 2:
         return 0.0 if num_clients > 1 else 1.0
-    modulus = (
-        _compute_second_eigenvalue(window, num_clients)
-        if num_clients <= DENSE
-        else _estimate_second_eigenvalue(window, num_clients)
-    )
-    return float(1.0 - modulus ** (1.0 / len(window)))
+    if num_clients <= DENSE:
+        return float(1.0 - _compute_second_eigenvalue(window, num_clients) ** (1.0 / len(window)))
+    from fedsim.strategies.peers.spectral_gap import compute_mixing_rate
+
+    gap = 1.0 - compute_mixing_rate([step.to_sparse(num_clients) for step in window])
+    # The last digits of an iterative solver depend on the number of threads.
+    return 0.0 if gap < 1e-13 else float(f"{gap:.5g}")
 
 
 def _compute_second_eigenvalue(window: Sequence[SparseMixingMatrix], num_clients: int) -> float:
@@ -187,20 +193,3 @@ def _compute_second_eigenvalue(window: Sequence[SparseMixingMatrix], num_clients
     # Centering turns the eigenvalue 1 of the constant vector into 0, and keeps all other eigenvalues.
     centered = product - product.mean(axis=0)
     return min(1.0, float(np.abs(np.linalg.eigvals(centered)).max()))
-
-
-def _estimate_second_eigenvalue(window: Sequence[SparseMixingMatrix], num_clients: int) -> float:
-    """Estimate the modulus of the second eigenvalue of a product of mixing matrices by power iteration."""
-    vector = np.cos(np.arange(num_clients) * 2.399963229728653)  # the golden angle avoids any symmetry of the graph
-    grown, halfway = 0.0, 0.0  # Only the growth in the second half of the iterations is used.
-    for product in range(ITERATIONS):
-        for step in window:
-            vector = step.apply(vector)
-        vector = vector - vector.mean()
-        length = float(np.linalg.norm(vector))
-        if length < 1e-300:  # exact consensus; the vector cannot be normalized
-            return 0.0
-        vector = vector / length
-        grown += np.log(length)
-        halfway = grown if product == ITERATIONS // 2 - 1 else halfway
-    return min(1.0, float(np.exp((grown - halfway) / (ITERATIONS - ITERATIONS // 2))))

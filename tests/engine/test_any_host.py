@@ -60,6 +60,7 @@ CASES = {
     "step hooks": {"strategy": {"name": "moon"}},
     "personal": {"personal": {"method": "ditto"}},
     "gossip": {"strategy": {"name": "gossip"}},
+    "churn": {"strategy": {"name": "gossip", "preset": "churn"}, "client": SCENARIO["client"] | {"momentum": 0.5}},
     "buffered": SCAFFOLD | {"server": {"kind": "buffered", "buffer": 6}},
     "faults": {"faults": {"crash": 0.25, "nan": 0.25}, "on_client_error": "drop"},
     "a client raises": {
@@ -86,7 +87,7 @@ def list_failures(run):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
-@pytest.mark.parametrize("case", full_except(CASES, "scaffold", "step hooks", "gossip", "buffered", "a client raises"))
+@pytest.mark.parametrize("case", full_except(CASES, "scaffold", "step hooks", "churn", "buffered", "a client raises"))
 def test_scattered_clients_equal_serial(case):
     scenario = SCENARIO | CASES[case]
     serial = run_serially(scenario)

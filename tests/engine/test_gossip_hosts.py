@@ -9,7 +9,10 @@ import pytest
 import ray
 
 import fedsim
+from fedsim.backends.flower_records import decode_node_command
 from fedsim.backends.ray.grid import RayGrid
+from fedsim.backends.ray.hosts import ClusterMachine, RayActorPool
+from tests.combinations.cases import change
 
 pytestmark = pytest.mark.ray
 
@@ -60,7 +63,7 @@ def test_no_model_passes_through_driver(cluster: str, tmp_path: Path, monkeypatc
 
     def counted_send(self: Any, job: Any, parcel: Any) -> Any:
         passed.append(len(ray.cloudpickle.dumps(job.calls)))
-        assert all(isinstance(reference, ray.ObjectRef) for reference in self.published)
+        assert all(isinstance(reference, ray.ObjectRef) for _, reference in self.published)
         return send(self, job, parcel)
 
     def counted_collect(self: Any, job: Any) -> Any:
@@ -89,7 +92,11 @@ def test_no_model_passes_through_driver(cluster: str, tmp_path: Path, monkeypatc
 def test_a_lost_host_rolls_the_run_back_to_identical_results(
     victim: int, phase: str, cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    scenario = {**SCENARIO, "checkpoint": {"every": 2}}
+    assert_host_loss_changes_nothing(SCENARIO, victim, phase, cluster, tmp_path, monkeypatch)
+
+
+def assert_host_loss_changes_nothing(scenario, victim, phase, cluster, tmp_path, monkeypatch):
+    scenario = {**scenario, "checkpoint": {"every": 2}}
     serial = fedsim.run({**scenario, "engine": ONE_PROCESS}, out=tmp_path / "serial")
     killed: list[int] = []
     submit = RayGrid.submit_messages
@@ -106,3 +113,52 @@ def test_a_lost_host_rolls_the_run_back_to_identical_results(
     assert killed
     assert run.summary["params_sha256"] == serial.summary["params_sha256"]
     assert run.final == serial.final
+
+
+@pytest.fixture
+def foreign_rows(monkeypatch):
+    """Treat each host as a machine. Return the clients whose models each merge gets from the other one."""
+    received, locate = [], RayGrid.locate_publications
+
+    def watch(grid, job):
+        locations = locate(grid, job)
+        if decode_node_command(job.calls[0][1])[0] == "merge":
+            own = [location for host, location in grid.published if host == job.host]
+            parts = ray.get([location for location in locations if location not in own])
+            received.append([client for part in parts for rows in part.values() for client in rows.clients])
+        return locations
+
+    monkeypatch.setattr(RayGrid, "locate_publications", watch)
+    monkeypatch.setattr(RayActorPool, "machines", 2)
+    monkeypatch.setattr(
+        RayActorPool, "list_machines", lambda pool: [ClusterMachine("", 2**40, [*nodes]) for nodes in pool.nodes_of]
+    )
+    return received
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"strategy.rejoin": "pull"},
+        pytest.param({"strategy.asynchronous": TICKS}, marks=pytest.mark.full),
+        pytest.param({"strategy.tracking": True, "client.momentum": 0, "uplink": "float16"}, marks=pytest.mark.full),
+    ],
+    ids=["pull", "ticks", "compressed tracking"],
+)
+def test_machine_receives_only_the_models_that_it_merges(keys, foreign_rows, cluster, tmp_path):
+    # The even and the odd clients each form a path, and one edge joins them.
+    topology = {"kind": "edges", "pairs": [[0, 1], *([i, i + 2] for i in range(12))]}
+    scenario = change(SCENARIO, {"strategy.topology": topology, "rounds": 15, **keys})
+    serial = fedsim.run({**scenario, "engine": ONE_PROCESS}, out=tmp_path / "serial")
+    run = fedsim.run({**scenario, "engine": hosts(2, cluster) | {"nodes": 2}}, out=tmp_path / "ray")
+    assert run.summary["params_sha256"] == serial.summary["params_sha256"]
+    assert set(map(tuple, foreign_rows)) == {(), (0,), (1,)}
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("foreign_rows")
+@pytest.mark.parametrize("phase", ["train.offer", "train", "train.merge"])
+def test_churn_survives_a_lost_machine(phase, cluster, tmp_path, monkeypatch):
+    scenario = SCENARIO | {"strategy": {"name": "gossip", "preset": "churn"}}
+    assert_host_loss_changes_nothing(scenario, 1, phase, cluster, tmp_path, monkeypatch)

@@ -317,10 +317,9 @@ def test_invalid_options_are_rejected_by_key(change: dict[str, Any], key: str) -
 
 
 def test_features_that_need_a_server_are_rejected() -> None:
-    for section, key in (({"engine": {"kind": "flower"}}, "engine.kind"), ({"probe": {"every": 1}}, "probe")):
-        with pytest.raises(ScenarioError) as error:
-            read({**DIGITS, **section}, {})
-        assert [problem.key for problem in error.value.problems] == [key]
+    with pytest.raises(ScenarioError) as error:
+        read({**DIGITS, "probe": {"every": 1}}, {})
+    assert [problem.key for problem in error.value.problems] == ["probe"]
 
 
 def test_saved_scenario_reproduces_run(tmp_path: Path) -> None:

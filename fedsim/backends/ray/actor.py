@@ -19,6 +19,7 @@ from fedsim.backends.host_worker import Worker
 from fedsim.backends.ray import version_check
 from fedsim.backends.ray.transport import ObjectStorePacker
 from fedsim.backends.shared_memory import SharedArrayRef, has_shared_memory
+from fedsim.core.contracts import Ids
 from fedsim.system.process_resources import read_free_ram
 
 FETCH_TIMEOUT_S = 120.0
@@ -71,6 +72,11 @@ class HostActor(Worker):
 
     def _pack_replies(self, replies: list[Any]) -> Any:
         return super()._pack_replies(replies) if self.shares_memory else replies
+
+    def select_published(self, reads: Sequence[Ids], *published: PublishedModels) -> list[Any]:
+        """Publish the rows of each of these sets of clients separately, and return their locations."""
+        by_node = {node: publication for part in published for node, publication in part.items()}
+        return [ray.put({node: rows.select(clients) for node, rows in by_node.items()}) for clients in reads]
 
     def _publish(self, publications: PublishedModels) -> Any:
         return ray.put(publications)

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
+import numpy as np
 from ray.exceptions import ObjectLostError, RayTaskError
 
+from fedsim.backends.flower_records import decode_node_command
 from fedsim.backends.host import HostSettings
 from fedsim.backends.ray.actor import HostActor
 from fedsim.backends.ray.hosts import RayActorPool
 from fedsim.backends.worker_pool import WorkerRoundJob
 from fedsim.backends.worker_pool_grid import WorkerPoolGrid
+from fedsim.core.contracts import Ids
 from fedsim.core.errors import ClusterLostError, HostLostError
 
 
@@ -43,6 +46,7 @@ class RayGrid(WorkerPoolGrid):
         **options: Any,
     ) -> None:
         super().__init__(plan.work.timeout_s, costs, hosts, **options)
+        self._locations: dict[int, list[Any]] = {}
         self.hosts = RayActorPool(
             self.actor_type,
             plan,
@@ -58,6 +62,48 @@ class RayGrid(WorkerPoolGrid):
     def describe_backend_settings(self) -> dict[str, Any]:
         """Add the kinds of hardware that the hosts have reported."""
         return super().describe_backend_settings() | {"hardware": self.hosts.hardware.kinds}
+
+    def send_jobs(self, jobs: Sequence[WorkerRoundJob]) -> None:
+        self._locations = self._route_publications(jobs) if self.published and self.hosts.machines > 1 else {}
+        super().send_jobs(jobs)
+
+    def locate_publications(self, job: WorkerRoundJob) -> list[Any]:
+        return self._locations[job.host] if self._locations else super().locate_publications(job)
+
+    def _route_publications(self, jobs: Sequence[WorkerRoundJob]) -> dict[int, list[Any]]:
+        """Have the hosts cut out the rows that each other machine reads, because Ray copies an object whole.
+
+        Return the locations for each job's host, or none if the commands do not say what they read.
+        """
+        machines = enumerate(self.hosts.list_machines())
+        machine_of = {self.host_by_node[node]: number for number, machine in machines for node in machine.nodes}
+        reads: dict[int, Ids] = {}
+        for job in jobs:
+            machine = machine_of[job.host]
+            for _, command in job.calls:
+                if (clients := decode_node_command(command)[2].get("reads")) is None:
+                    return {}
+                reads[machine] = np.union1d(reads.get(machine, clients), clients)
+        locations: dict[int, list[Any]] = {machine: [] for machine in machine_of.values()}
+        readers, requests = {}, {}
+        for host in sorted({host for host, _ in self.published}):
+            own = [location for publisher, location in self.published if publisher == host]
+            locations[machine_of[host]] += own
+            readers[host] = [
+                machine
+                for machine, clients in reads.items()
+                if machine != machine_of[host] and np.isin(clients % self.num_nodes, self.nodes_by_host[host]).any()
+            ]
+            if readers[host]:
+                requests[host] = ("select_published", [reads[machine] for machine in readers[host]], *own)
+        # If a host is lost now, no job has been sent that the recovery could wait for.
+        unsent, self._jobs = self._jobs, {}
+        calls = {host: self.hosts.call(host, *request) for host, request in requests.items()}
+        for host, parts in self._wait_for_calls(calls, "select models", requests.__getitem__).items():
+            for machine, part in zip(readers[host], parts, strict=True):
+                locations[machine].append(part)
+        self._jobs = unsent
+        return {job.host: locations[machine_of[job.host]] for job in jobs}
 
     def _wait_for_job_result(self, job: WorkerRoundJob) -> Any:
         """Wait for a Ray actor to finish its work for a round, and return the result.

@@ -28,6 +28,7 @@ from fedsim.engine.round.plugin_metrics import PluginMetrics
 from fedsim.metrics.events import Notice
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION
 from fedsim.metrics.registry import is_built_in_metric
+from fedsim.participation.departures import find_last_rounds
 from fedsim.participation.simulator import RoundAttendance
 from fedsim.server.gossip import GossipRoundResult, GossipStrategy, decode_replies
 from fedsim.strategies.gossip import GossipState, find_graph
@@ -64,6 +65,11 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
 
     strategy: GossipStrategy
     mean_is_finite: bool = True
+
+    def __post_init__(self) -> None:
+        # The checkpoints of a stored run hold all mail, and must still verify.
+        if self.strategy.rule.asynchronous is not None and not self.experiment.began_before_format(6):
+            self.strategy.last_rounds = find_last_rounds(self.experiment.process)
 
     @cached_property
     def _settings(self) -> GossipSettings:
@@ -181,8 +187,8 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         vectors = {**build_node_vectors(replies, graph)}
         # In the first rounds, the window still starts with empty rows.
         window = self.progress.window[-round:] if round else ()
-        if window:
-            values["spectral_gap"] = compute_spectral_gap(window, count)
+        if window and np.isfinite(gap := compute_spectral_gap(window, count)):
+            values["spectral_gap"] = gap
         self.mean_is_finite = bool(np.isfinite(values["consensus_distance"]))
         mean = np.array(replies[0].arrays.get("mean model", ()), np.float32)
         if experiment.evaluation_hooks:

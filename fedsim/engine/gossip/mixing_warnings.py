@@ -1,22 +1,40 @@
-"""Warn about a gossip run whose models do not mix."""
+"""Warn about a gossip run whose models do not mix, or whose mail piles up."""
 
 from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
 
+import numpy as np
+
 from fedsim.engine.gossip.loop import GossipLoop
-from fedsim.engine.round.feature import RoundFeature
+from fedsim.engine.round.feature import RoundFeature, RoundRecord
 from fedsim.strategies.peers.isolation import describe_isolation
 
 log = logging.getLogger("fedsim")
 
+MAX_MAIL_PER_CLIENT = 10
+"""Beyond the clients' buffers, this many messages per client may wait on average without a warning."""
+
 
 @dataclass
 class MixingWarnings(RoundFeature):
-    """Warns at the end of a run if too many clients were isolated."""
+    """Warns at the end of a run if too many clients were isolated, and once as soon as too many models wait."""
 
     loop: GossipLoop
+    _has_warned: bool = False
+
+    def after_step(self, record: RoundRecord) -> None:
+        network, pending = self.loop.strategy.rule.asynchronous, self.loop.progress.gossip.pending
+        if network is None or network.max_waiting is not None or self._has_warned:
+            return
+        count = self.loop.strategy.environment_info.num_clients
+        waiting = np.bincount(pending.receivers[pending.arrival <= record.number], minlength=count)
+        if np.maximum(0, waiting - network.buffer).sum() > MAX_MAIL_PER_CLIENT * count:
+            self._has_warned = True
+            fact = f"in round {record.number}, {waiting.sum():,} messages wait for absent clients"
+            cost = "their models stay in memory and in every checkpoint; set this key to keep only the newest"
+            log.warning("strategy.asynchronous.max_waiting: warning: %s, and %s", fact, cost)
 
     def finish(self) -> None:
         progress = self.loop.progress

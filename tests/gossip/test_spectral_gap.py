@@ -1,0 +1,47 @@
+"""The spectral gap of graphs that are too large for a dense solver."""
+
+import numpy as np
+import pytest
+
+from fedsim.core import EnvironmentInfo
+from fedsim.graphs import topology
+from fedsim.strategies.gossip import Gossip
+from fedsim.strategies.peers import mixing_matrix
+from fedsim.strategies.peers.mixing_matrix import compute_spectral_gap
+
+RULES = {
+    "path": Gossip(topology=topology.PathGraph()),
+    "bipartite": Gossip(self_weight=0),
+    "star": Gossip(topology=topology.Star(), mixing="uniform"),
+    "regular": Gossip(topology=topology.Regular()),
+    "ring with dropped edges": Gossip(edge_drop_fraction=0.2),
+    "sampled": Gossip(preset="churn"),
+    "one peer": Gossip(topology=topology.OnePeerExponential()),
+    "directed ring": Gossip(
+        topology=topology.EdgeList(pairs=tuple((i, (i + 1) % 300) for i in range(300)), directed=True)
+    ),
+}
+
+
+def build_window(rule, count, absent=0):
+    world, present = EnvironmentInfo(1, count), np.arange(absent, count)
+    return [rule.exchange_messages(rule.start(world), world, round, present, present)[1].rows for round in range(1, 11)]
+
+
+@pytest.mark.parametrize("count", [1000, pytest.param(10_000, marks=pytest.mark.full)])
+def test_gap_of_a_large_ring(count):
+    gap = compute_spectral_gap(build_window(Gossip(), count), count)
+    assert gap == pytest.approx(2 / 3 * (1 - np.cos(2 * np.pi / count)), rel=1e-4)
+
+
+@pytest.mark.parametrize("name", RULES)
+def test_sparse_solvers_equal_the_dense_one(name, monkeypatch):
+    window = build_window(RULES[name], 300)
+    gap = compute_spectral_gap(window, 300)
+    monkeypatch.setattr(mixing_matrix, "DENSE", 300)
+    assert gap == pytest.approx(compute_spectral_gap(window, 300), rel=1e-4)
+
+
+def test_gap_is_zero_with_an_absent_client_and_one_at_exact_consensus():
+    assert compute_spectral_gap(build_window(RULES["regular"], 300, absent=1), 300) == 0
+    assert compute_spectral_gap(build_window(RULES["one peer"], 512), 512) == 1
