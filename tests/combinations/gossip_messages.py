@@ -14,6 +14,11 @@ def check_gossip_bytes_are_those_of_the_arrays(case, whole, generator):
         return
     codec, merge = from_dict(case.scenario).uplink, GossipNode.merge
     edges, sizes = {}, {}
+    pulls, train = Counter(), GossipNode.train_own_models
+
+    def watch_pulls(node, round, clients, pulled):
+        pulls[round] += len(pulled.clients)
+        return train(node, round, clients, pulled)
 
     def watch(node, round, rows, connected, published):
         pairs = zip(rows.senders.tolist(), rows.receivers.tolist(), strict=True)
@@ -29,7 +34,7 @@ def check_gossip_bytes_are_those_of_the_arrays(case, whole, generator):
         return merge(node, round, rows, connected, published)
 
     is_corrected = case.has("corrected", "gossip-async")
-    with patch.object(GossipNode, "merge", watch):
+    with patch.object(GossipNode, "merge", watch), patch.object(GossipNode, "train_own_models", watch_pulls):
         watched = Result(fedsim.run(case.scenario, out="watched"))
     sent, received = watched.read("bytes_up"), watched.read("bytes_down")
     if case.has("gossip-async"):
@@ -41,7 +46,7 @@ def check_gossip_bytes_are_those_of_the_arrays(case, whole, generator):
         return
     encoded, known = Counter(), Counter()
     for round in sent:
-        expected = 0
+        expected = pulls[round] * (sizes.get("whole", 0) + sizes.get("fixed", 0))
         encoded.update({client for pair in edges.get(round, ()) for client in pair})
         for pair in edges.get(round, ()):
             expected += min((encoded[pair[0]] - known[pair]) * sizes["compressed"], sizes["whole"]) + sizes["fixed"]

@@ -150,7 +150,7 @@ def test_machine_receives_only_the_models_that_it_merges(keys, foreign_rows, clu
     # The even and the odd clients each form a path, and one edge joins them.
     topology = {"kind": "edges", "pairs": [[0, 1], *([i, i + 2] for i in range(12))]}
     scenario = change(SCENARIO, {"strategy.topology": topology, "rounds": 15, **keys})
-    serial = fedsim.run({**scenario, "engine": ONE_PROCESS}, out=tmp_path / "serial")
+    serial = fedsim.run({**scenario, "engine": ONE_PROCESS | {"nodes": 2}}, out=tmp_path / "serial")
     run = fedsim.run({**scenario, "engine": hosts(2, cluster) | {"nodes": 2}}, out=tmp_path / "ray")
     assert run.summary["params_sha256"] == serial.summary["params_sha256"]
     assert set(map(tuple, foreign_rows)) == {(), (0,), (1,)}

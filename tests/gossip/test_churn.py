@@ -1,7 +1,10 @@
 """Gossip for clients that come and go: sampled graphs, pulled models, and the warning about isolated clients."""
 
+from pathlib import Path
+
 import numpy as np
 import pytest
+import yaml
 
 import fedsim
 from fedsim.core import EnvironmentInfo, ScenarioError
@@ -10,6 +13,7 @@ from fedsim.scenario import from_dict
 from fedsim.strategies.gossip import Gossip, find_graph
 from fedsim.strategies.peers.exchange import drop_edges
 from tests.combinations.cases import Result, change
+from tests.gossip.test_pipeline import FEATURES, TABLE
 from tests.gossip.test_specification import QUADRATIC
 
 CENTERS, STARTS = np.random.default_rng(0).normal(size=(2, 12, 6))
@@ -26,6 +30,16 @@ CHURN = QUADRATIC | {
     "strategy": {"name": "gossip", "preset": "churn", "tensors": "all"},
 }
 FAILURES = {"faults": {"crash": 0.2}, "on_client_error": "drop"}
+FAILING_HOOK = """
+from dataclasses import dataclass
+from fedsim.core import ClientHooks
+
+@dataclass(frozen=True, kw_only=True)
+class Failing(ClientHooks):
+    def adjust_batch(self, step, x, y):
+        assert step.client != 1
+        return x, y
+"""
 
 
 def run_plain_loop(rule, trained_by_round):
@@ -121,6 +135,37 @@ def test_pulled_model_delays_training(run):
     # The slower client 0 waits while 12 bytes go up at 4 and down at 8 bytes per second.
     assert kept.read("virtual_s") == {1: 1, 2: 1 + 2 + 3 + 1.5}
     assert pulled.read("virtual_s") == {1: 1, 2: 1 + 3 + 1.5 + 2 + 3 + 1.5}
+
+
+@pytest.mark.parametrize(
+    ("name", "private"), [("fedper", "head"), ("buffers", "nothing"), ("local buffers", "running")]
+)
+def test_pull_copies_only_what_is_shared(name, private, run):
+    scenario = change(TABLE, FEATURES[name]) | {
+        "strategy": {"name": "gossip", "preset": "churn"},
+        "participation": {"kind": "schedule", "cohorts": [[0], [0, 1]]},
+        "on_client_error": "drop",
+    }
+    before = run(scenario, {"rounds": 1}).run
+    Path("failing.py").write_text(FAILING_HOOK)
+    after = run(scenario, {"rounds": 2, "client.hooks": [{"name": "./failing.py:Failing"}]}).run
+    for tensor, values in after.client_params(1).items():
+        if values.ndim:
+            source, own = (before.client_params(client)[tensor] for client in (0, 1))
+            assert not np.array_equal(source, own)
+            np.testing.assert_array_equal(values, own if private in tensor else source)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seeds", [[1], pytest.param([1, 2, 3, 4, 5], marks=pytest.mark.full)], ids=str)
+def test_churn_ends_within_five_points_of_fedavg(seeds, run):
+    scenario = yaml.safe_load((Path(__file__).parents[2] / "scenarios/gossip/churn.yaml").read_text())
+    scenario["engine"] = {"kind": "serial", "nodes": 1}
+    churn, fedavg = (
+        np.mean([run(scenario, {"seed": seed, **keys}).run.final["test_accuracy"] for seed in seeds])
+        for keys in ({}, {"strategy": "fedavg"})
+    )
+    assert churn > fedavg - 0.05 > 0.85
 
 
 def test_results_do_not_depend_on_nodes_or_resuming(run):

@@ -118,6 +118,12 @@ add(
 add("gossip with moon and momentum", {"objective": {"name": "moon"}, "momentum": 0.5}, strategy=GOSSIP)
 for kind in ("dp_sgd", "local"):
     add(f"gossip with {kind}", strategy=GOSSIP, privacy={"kind": kind, "clip": 1.0, "noise": 0.0})
+add(
+    "gossip with pulls",
+    {"momentum": 0.5},
+    strategy={"name": "gossip", "preset": "churn"},
+    participation={"kind": "schedule", "cohorts": [[0, 1], [1, 2, 3]]},
+)
 add("gossip, custom batch norm", strategy=GOSSIP, model=own("norm"))
 add("gossip, regression metrics", strategy=GOSSIP, data=NUMBERS)
 add("gossip, text metrics", strategy=GOSSIP, data=TEXT, model={"name": "embedding-gru"})

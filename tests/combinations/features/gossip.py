@@ -6,6 +6,7 @@ GRAPHS = {
     "path graph": {"strategy.topology": {"kind": "path"}},
     "complete graph": {"strategy.topology": {"kind": "complete"}},
     "redrawn graph": {"strategy.topology": {"kind": "fresh_regular", "degree": 3}},
+    "sampled graph": {"strategy.topology": {"kind": "sampled", "degree": 3}},
     "directed graph": {"strategy.topology": {"kind": "one_peer_exponential"}},
 }
 CORRECTED = Feature({"strategy.correction": "variance"}, is_inert=inert_with("gossip-async"))
@@ -21,6 +22,8 @@ AXES = [
     Axis("edge drops", 0, {"dropped edges": {"strategy.edge_drop_fraction": 0.3}}, exchanges_little),
     Axis("consensus", 0, {"consensus_lr": {"strategy.consensus_lr": 0.4}}, exchanges_little),
     Axis("gradient tracking", 0, {"tracking": {"strategy.tracking": True}}, exchanges_little),
+    # Whether anybody returns to an older neighbor is up to chance.
+    Axis("rejoin", 0, {"pull": {"strategy.rejoin": "pull"}}, lambda case, run: True),
     Axis("variance correction", 0, {"corrected": CORRECTED}, exchanges_little),
 ]
 CHANCES = {axis.name: 0.4 for axis in AXES} | {"uplink": 0.7, "weights": 0.4, "correction": 0}

@@ -1,0 +1,136 @@
+"""Measure gossip for clients that come and go.
+
+python -m benchmarks.gossip_churn accuracy FOLDER   accuracy and traffic of scenarios/gossip/churn.yaml, five seeds
+python -m benchmarks.gossip_churn scale             a round with 100 participants among 1,000 and 10,000 clients
+python -m benchmarks.gossip_churn gossipy           a round beside gossipy; needs `pip install --no-deps gossipy-dfl`
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+from importlib import import_module
+from pathlib import Path
+from time import perf_counter, process_time
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+
+import fedsim
+from benchmarks.report import circumstances
+
+SCENARIO = Path(__file__).parents[1] / "scenarios/gossip/churn.yaml"
+ROUNDS = 25
+WORKLOAD = {
+    "name": "gossip",
+    "rounds": ROUNDS,
+    "model": {"name": "mlp", "hidden": [32, 32]},
+    "client": {"local_epochs": 5, "batch_size": 16, "lr": 0.1},
+    "evaluate": {"every": ROUNDS},
+    "engine": {"kind": "serial"},
+}
+
+
+def report_accuracy(folder: str) -> None:
+    """Run or continue the comparison, and print the means over its seeds."""
+    command = ["compare", str(SCENARIO), "--seeds", "5", "--parallel", "1", "--out", folder]
+    subprocess.run([sys.executable, "-m", "fedsim", *command], check=True)
+    frame = fedsim.load(folder).query("round > 0")
+    runs = frame.pivot_table("value", ["label", "seed"], "metric", observed=True)
+    # A gossip message is both sent and received.
+    runs["MB a round"] = runs["bytes_exchanged"].fillna(runs["bytes_up"] + runs["bytes_down"]) / 1e6
+    columns = ["test_accuracy", "node_accuracy_mean", "isolated_fraction", "MB a round"]
+    print(runs[columns].groupby("label", observed=True).agg(["mean", "std"]).round(3).to_string())
+
+
+class RoundTimer:
+    """Is called after each round. The first rounds and the last, which is evaluated, do not count."""
+
+    def __init__(self) -> None:
+        self.times: list[tuple[float, float]] = []
+
+    def __call__(self, *arguments: Any) -> None:
+        self.times.append((perf_counter(), process_time()))
+
+    def report(self, name: str) -> Any:
+        """Print and return the median wall and CPU seconds of a round."""
+        seconds = np.median(np.diff(self.times[3:-1], axis=0), axis=0)
+        print(f"{name:36s} {1000 * seconds[0]:7.1f} ms a round, {1000 * seconds[1]:7.1f} ms of CPU", flush=True)
+        return seconds
+
+
+def time_fedsim(name: str, keys: dict[str, Any]) -> Any:
+    """Time the rounds of a run, with its metrics and files."""
+    timer = RoundTimer()
+    with tempfile.TemporaryDirectory() as folder:
+        fedsim.run(WORKLOAD | keys, out=Path(folder) / "run", callbacks=[timer])
+    return timer.report(name)
+
+
+def report_scaling() -> None:
+    """Compare two populations whose clients have equally many examples."""
+    keys = {
+        "rounds": 100,
+        "evaluate": {"every": 100},
+        "client": {"local_steps": 5, "batch_size": 16, "lr": 0.01},
+        "participation": {"kind": "uniform", "size": 100},
+        "strategy": {"name": "gossip", "preset": "churn", "evaluate_nodes": 1},
+    }
+    seconds = []
+    for count in (1000, 10_000):
+        with tempfile.TemporaryDirectory() as folder:
+            x = np.random.default_rng(0).standard_normal((20 * count, 64), np.float32)
+            np.savez(f"{folder}/data.npz", x=x, y=x[:, :10].argmax(axis=1))
+            data = {"dataset": "npz", "path": f"{folder}/data.npz", "clients": count}
+            seconds.append(time_fedsim(f"churn, 100 of {count:,} clients", keys | {"data": data}))
+    print("ratio: {:.2f}, of CPU time {:.2f}".format(*seconds[1] / seconds[0]))
+
+
+def time_gossipy() -> Any:
+    """Time gossipy's push protocol, without evaluation."""
+    from sklearn.datasets import load_digits
+
+    # gossipy imports torchvision only to download datasets.
+    sys.modules.setdefault("torchvision", ModuleType("torchvision"))
+    core, simul = import_module("gossipy.core"), import_module("gossipy.simul")
+    x, y = load_digits(return_X_y=True)
+    examples = torch.tensor(x[:1437] / 16, dtype=torch.float32), torch.tensor(y[:1437])
+    data = import_module("gossipy.data.handler").ClassificationDataHandler(*examples, test_size=0)
+    clients = import_module("gossipy.data").DataDispatcher(data, n=100, eval_on_user=False)
+    model = import_module("gossipy.model.nn").TorchMLP(64, 10, (32, 32))
+    handler = import_module("gossipy.model.handler").TorchModelHandler(
+        model, torch.optim.SGD, {"lr": 0.1}, torch.nn.CrossEntropyLoss(), local_epochs=5, batch_size=16
+    )
+    network = core.StaticP2PNetwork(100)
+    nodes = import_module("gossipy.node").GossipNode.generate(clients, network, handler, round_len=1, sync=True)
+    simulator = simul.GossipSimulator(nodes, clients, delta=1, protocol=core.AntiEntropyProtocol.PUSH)
+    receiver = simul.SimulationReport()
+    receiver.update_timestep = timer = RoundTimer()
+    simulator.add_receiver(receiver)
+    simulator.init_nodes()
+    simulator.start(ROUNDS)
+    return timer.report("gossipy")
+
+
+def report_beside_gossipy() -> None:
+    """In both, 100 clients each send one model a round to a random peer, which averages it and trains five steps."""
+    strategy = {"name": "gossip", "topology": {"kind": "sampled", "degree": 1}}
+    ours = time_fedsim("fedsim", {"data": {"dataset": "digits", "clients": 100}, "strategy": strategy})
+    torch.set_num_threads(1)
+    print("gossipy / fedsim: {:.1f}, of CPU time {:.1f}".format(*time_gossipy() / ours))
+
+
+if __name__ == "__main__":
+    match sys.argv[1:]:
+        case ["accuracy", out]:
+            report_accuracy(out)
+        case ["scale"]:
+            report_scaling()
+        case ["gossipy"]:
+            report_beside_gossipy()
+        case _:
+            sys.exit(__doc__)
+    print(circumstances())
