@@ -36,6 +36,7 @@ from fedsim.clients.update_validation import UpdateValidatingTrainer
 from fedsim.clients.uplink_compression import UplinkCompressor
 from fedsim.core import Task
 from fedsim.core.aggregation_requests import DELTA
+from fedsim.core.client_hooks import MAX_STEPS, ClientInstructions
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.pipeline.runner import read_with_initial_value
 from fedsim.pipeline.sums import ROWS_PER_READ
@@ -115,7 +116,7 @@ class GossipNode(Node):
                 clients = arrays["clients"]
                 return CommandResult({}, publication=self._describe(clients, self._read(MODEL, clients)))
             case "train":
-                return self.train_own_models(round, arrays["clients"], self._pull(round, arrays, published))
+                return self.train_own_models(round, arrays, self._pull(round, arrays, published))
             case "merge":
                 rows = SparseMixingMatrix(**{field.name: arrays[field.name] for field in fields(SparseMixingMatrix)})
                 report = self.merge(round, rows, arrays["connected"], published)
@@ -131,7 +132,7 @@ class GossipNode(Node):
         if action != "train":
             return []
         round = values["round"]
-        return [self._prepare_own_models(round, arrays["clients"], self._pull(round, arrays, published)).delivery]
+        return [self._prepare_own_models(round, arrays, self._pull(round, arrays, published)).delivery]
 
     def _pull(self, round: int, arrays: Mapping[str, Any], published: PublishedByNode) -> _Pulled:
         """Begin the round, and return the new arrays of the clients that copy a neighbor's model."""
@@ -151,17 +152,22 @@ class GossipNode(Node):
             pulled[OPTIMIZER] = np.zeros((len(clients), self.store.memories[OPTIMIZER].size), np.float32)
         return _Pulled(clients, pulled)
 
-    def _prepare_own_models(self, round: int, clients: Ids, pulled: _Pulled) -> PreparedTrainingTask:
+    def _prepare_own_models(self, round: int, arrays: Mapping[str, Any], pulled: _Pulled) -> PreparedTrainingTask:
+        clients = arrays["clients"]
         models = pulled.overwrite(MODEL, clients, self.store.read(MODEL, clients)[1])
-        started = self.begin_task(Task(round, models, clients, {}))
+        task = Task(round, models, clients, {})
+        if "max_steps" in arrays:
+            task = replace(task, instructions=ClientInstructions(per_client={MAX_STEPS: arrays["max_steps"]}))
+        started = self.begin_task(task)
         if OPTIMIZER in self.store and self.store.memories[OPTIMIZER].num_clients:
             started.delivery.optimizer_state = pulled.overwrite(OPTIMIZER, clients, self._read(OPTIMIZER, clients))
         return started
 
-    def train_own_models(self, round: int, clients: Ids, pulled: _Pulled) -> CommandResult:
+    def train_own_models(self, round: int, arrays: Mapping[str, Any], pulled: _Pulled) -> CommandResult:
         """Train clients from their own models, and publish the messages of those that succeed."""
         store, size = self.store, self.trainer.layout.size
-        started = self._prepare_own_models(round, clients, pulled)
+        clients = arrays["clients"]
+        started = self._prepare_own_models(round, arrays, pulled)
         # A client that fails keeps what it has pulled.
         store.write_arrays(pulled.clients, pulled.arrays)
         models = started.task.params

@@ -157,10 +157,13 @@ class Host:
         """Train one client for a built-in Flower strategy, whose nodes have one client each."""
         from fedsim.backends import flower_records, flower_strategy_messages
         from fedsim.backends.flower.app_training import ClientAppTrainingSettings
+        from fedsim.backends.step_limit import read_step_limit
 
         layout, node = self.trainer.layout, self.nodes[client]
         instruction = flower_strategy_messages.decode_train_instruction(content, layout)
-        task = Task(instruction.round, instruction.params, np.array([client]), {})
+        task = Task(
+            instruction.round, instruction.params, np.array([client]), {}, instructions=read_step_limit(content)
+        )
         started = node.begin_task(replace(task, from_trial=flower_records.read_trial_results(content)))
         started.delivery.trainer = _attach_store(self._get_trainer(instruction.proximal_mu), node.store)
         if started.task.is_trial:

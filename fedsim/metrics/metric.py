@@ -53,6 +53,7 @@ Fact = Literal[
     "robust",
     "sampling",
     "isolation",
+    "groups",
 ]
 Facts = tuple[Fact, ...]
 FACTS: Mapping[Fact, str] = {
@@ -74,6 +75,7 @@ FACTS: Mapping[Fact, str] = {
     "robust": "a robust rule",
     "sampling": "a global model, in a run that began with release 0.6 or later",
     "isolation": "gossip, in a run that began with release 0.7 or later",
+    "groups": "`groups`",
     "probe": "`probe`",
     "privacy": "`privacy.delta` or `strategy.dp_delta`",
     "checkpoints": "`checkpoint`",

@@ -93,6 +93,8 @@ class GossipStrategy(Strategy):
         self.client_weights = client_weights
         self.last_rounds: Vector | None = None
         """For each client, a round after which it is never present, so that its mail can be dropped."""
+        self.limit_steps: Callable[[int, Ids], Ids | None] = lambda round, clients: None
+        """Returns the steps after which some clients stop in a round, if a deadline cuts their work short."""
         self.state: GossipState | None = None
         self._round: _RoundInProgress | None = None
 
@@ -111,9 +113,10 @@ class GossipStrategy(Strategy):
         contents = {}
         for node, clients in self._group_by_node(plan.training).items():
             pulls = plan.pulls.select_edges(plan.pulls.receivers % self.num_nodes == node)
-            contents[node] = encode_node_command(
-                "train", {"round": server_round}, clients=clients, pulling=pulls.receivers, reads=pulls.senders
-            )
+            arrays_of_node = {"clients": clients, "pulling": pulls.receivers, "reads": pulls.senders}
+            if (steps := self.limit_steps(server_round, clients)) is not None:
+                arrays_of_node["max_steps"] = steps
+            contents[node] = encode_node_command("train", {"round": server_round}, **arrays_of_node)
         return self._build_node_messages(contents, MessageType.TRAIN, server_round, grid)
 
     def _request_offers(self, plan: RoundPlan, grid: Grid) -> int:

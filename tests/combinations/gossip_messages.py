@@ -16,9 +16,9 @@ def check_gossip_bytes_are_those_of_the_arrays(case, whole, generator):
     edges, sizes = {}, {}
     pulls, train = Counter(), GossipNode.train_own_models
 
-    def watch_pulls(node, round, clients, pulled):
+    def watch_pulls(node, round, arrays, pulled):
         pulls[round] += len(pulled.clients)
-        return train(node, round, clients, pulled)
+        return train(node, round, arrays, pulled)
 
     def watch(node, round, rows, connected, published):
         pairs = zip(rows.senders.tolist(), rows.receivers.tolist(), strict=True)

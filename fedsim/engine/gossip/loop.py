@@ -67,6 +67,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
     mean_is_finite: bool = True
 
     def __post_init__(self) -> None:
+        self.strategy.limit_steps = self.environment.limit_steps
         # The checkpoints of a stored run hold all mail, and must still verify.
         if self.strategy.rule.asynchronous is not None and not self.experiment.began_before_format(6):
             self.strategy.last_rounds = find_last_rounds(self.experiment.process)

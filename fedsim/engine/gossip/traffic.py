@@ -131,5 +131,6 @@ def compute_round_seconds(
     offered = np.float64(sizes.pulled) * pulls.out_degrees
     pulled = np.float64(sizes.pulled) * pulls.in_degrees
     add_exchange(np.unique(pulls.senders), 0, pulls, offered, pulled)
-    add_exchange(trained, environment.local_steps[trained], exchange.awaited, sent - offered, received - pulled)
+    steps = environment.count_gradients(round, trained)
+    add_exchange(trained, steps, exchange.awaited, sent - offered, received - pulled)
     return max(float(ends.max()), (clock.deadline_s or 0.0) if len(arrivals.late) else 0.0)

@@ -11,6 +11,7 @@ from fedsim.engine.round.clock_drift import ClockDrift
 from fedsim.engine.round.diagnostics import AuditMemory, CustomMetrics, Probe, RecordScalars, ReportStaleness
 from fedsim.engine.round.early_stopping import StopConditions
 from fedsim.engine.round.feature import RoundFeature
+from fedsim.engine.round.groups import ReportGroups
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.personal_evaluation import PersonalEvaluation
 from fedsim.engine.round.privacy import PrivacyAccount
@@ -39,6 +40,8 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
     if isinstance(loop, GossipLoop):
         yield MixingWarnings(loop)
     yield PersonalEvaluation(loop)
+    if experiment.membership is not None:
+        yield ReportGroups(loop)
     yield PauseReporter(loop)
     yield ClockDrift.create(scenario)
     if experiment.privacy_ledger is not None:
