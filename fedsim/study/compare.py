@@ -31,6 +31,7 @@ from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_map
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.scenario import Setting
+from fedsim.study.cards.progress import Progress
 from fedsim.study.client_weights import note_equal_client_weights
 from fedsim.study.compared_methods import name_entries
 from fedsim.study.run_execution import (
@@ -111,6 +112,7 @@ def compare(
     signals: StopSignals | None = None,
     on_result: RunCallback | None = None,
     on_progress: Callable[[str], None] | None = None,
+    progress: Progress | None = None,
 ) -> Comparison | ComparisonGrid:
     """Run the strategies under `compare:` with the same client availability, and write tables and figures.
 
@@ -132,6 +134,7 @@ def compare(
     lanes : whether compatible runs may train their clients in shared batches.
     signals : the interrupt handler.
     on_result, on_progress : callbacks for each finished run and for progress messages.
+    progress : counts the rounds of tuning and seeds together.
 
     Returns
     -------
@@ -167,7 +170,15 @@ def compare(
     with lock_study_folder(out, prefix, runs, initial_runs=trials or None) as folder:
         study = plan(None if tune is None else find_earlier_release(folder))
         runner = StudyRunner(
-            folder, parallel, lanes, overwrite, signals, on_progress, copies=True, preload=REPORT_LIBRARIES
+            folder,
+            parallel,
+            lanes,
+            overwrite,
+            signals,
+            on_progress,
+            copies=True,
+            preload=REPORT_LIBRARIES,
+            progress=progress,
         )
         return write_results(scenario, folder, run_comparison(study, runner, last, extra_metrics, on_result))
 
@@ -254,8 +265,10 @@ def run_comparison(
 ) -> dict[str, Comparison]:
     """Tune and run the entries, and return the comparison in each setting by its label."""
     scenario, parts, folder = study.scenario, study.parts, runner.folder
+    predicted = study.predict_runs(lambda _: None, last)
     if any(part.grid is not None and part.grid.request.budget for part in parts):
-        runner = runner.expecting(study.predict_runs(lambda _: None, last))
+        runner = runner.expecting(predicted)
+    runner.announce(predicted)
     _tune(parts, runner, last, on_result)
     plan = [(part, label, run) for part in parts for label, run in part.plan_runs(study.seeds)]
     runs = [run for _, _, run in plan]
@@ -282,6 +295,7 @@ def run_comparison(
         for index, result in finished.items():
             record(index, result)
 
+    runner.announce(runs)
     runner.run(runs, start, record)
     outcomes = ((run.scenario, results[index].outcome) for index, run in enumerate(runs))
     note_equal_client_weights(scenario, outcomes, runner.on_progress)
@@ -324,7 +338,7 @@ def _tune(parts: Sequence[_SettingPlan], runner: StudyRunner, last: int, on_resu
         def start(finished: dict[int, RunResult], jobs: JobsByIndex) -> None:
             reused = [index for index, outcome in finished.items() if outcome.status != NOT_RUN]
             note = f", {len(reused)} of them finished before" if reused else ""
-            if selected := [*reused, *jobs]:
+            if runner.progress is None and (selected := [*reused, *jobs]):
                 keys = dict.fromkeys(key for index in jobs or reused for key in runs[index].trial or ())
                 runner.report(f"tuning {', '.join(keys)}: {len(selected)} runs{note}")
 

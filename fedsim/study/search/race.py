@@ -6,7 +6,7 @@
 2. Try the neighbors of the best point, as the pattern search does.
 3. Run the start and the best points on up to three further seeds.
 
-One seed favors the edge of a cliff, so `choose` leaves the start only for a gain that the seeds agree on. Every
+One seed favors the edge of a cliff, so `choose` leaves a fair start only for a gain that the seeds agree on. Every
 threshold is a ratio, so the unit of a loss changes nothing. `benchmarks.tuning_replay` measures the search.
 """
 
@@ -21,7 +21,7 @@ from fedsim.study.search.pattern import COARSE, Point, Scores, Space, list_neigh
 
 CHANCE, WEAK = 0.05, 0.2
 """Progress below the first is noise. Below the second, a peak may be noise too."""
-PLATEAU = 0.9
+PLATEAU = 0.8
 """The walk goes on to smaller rates while they keep this share of the best gain."""
 REACH = COARSE**4
 """How far the walk looks for a first sign of learning."""
@@ -75,7 +75,7 @@ def choose(space: Space, scores: Scores) -> Point:
         gains = [own - other for own, other in zip(scores[point], scores[start], strict=True)]
         return fmean(gains) > STANDARD_ERRORS * stdev(gains) / sqrt(seeds)
 
-    if start in finalists:
+    if start in finalists and not _is_start_far_off(space, scores):
         finalists = [point for point in finalists if point == start or beats_start(point)]
     best = fmean(scores[finalists[0]])
     tied = [point for point in finalists if fmean(scores[point]) >= best - TIE * abs(best)]
@@ -92,16 +92,21 @@ def _list_line(start: Point, axis: int, scores: Scores) -> list[Point]:
     return [point for point in rank_points(scores) if all(point[k] == start[k] for k in others)]
 
 
+def _is_start_far_off(space: Space, scores: Scores) -> bool:
+    """Return whether the first seed favors a rate that differs from the start's by a factor of 8 or more."""
+    start, rates = _find_start(space, scores), space.find_axes("rate")
+    if not rates:
+        return False
+    axis = rates[0]
+    best = _list_line(start, axis, {point: seeds[:1] for point, seeds in scores.items()})[0]
+    return not (isfinite(scores[best][0]) and start[axis] / 8 < best[axis] < start[axis] * 8)
+
+
 def _count_reserved(space: Space, scores: Scores, budget: int) -> int:
     """Return the runs to keep for the race. A start that is far off leaves more to explore, and less to lose."""
     if budget < 8:
         return 0
-    start = _find_start(space, scores)
-    for axis in space.find_axes("rate")[:1]:
-        best = _list_line(start, axis, scores)[0]
-        if not (isfinite(scores[best][0]) and start[axis] / 8 < best[axis] < start[axis] * 8):
-            return budget // 4
-    return budget * 5 // 12
+    return budget // 4 if _is_start_far_off(space, scores) else budget * 5 // 12
 
 
 def _keeps_gain(point: Point, share: float, scores: Scores, scale: Scale) -> bool:
