@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from shlex import quote
@@ -13,14 +13,14 @@ import numpy as np
 from fedsim.analysis.publish import FORMATS
 from fedsim.analysis.render.dashboard import downsample_metric_curve, render_curve, render_json, to_json_list
 from fedsim.analysis.results.confidence_bands import choose_band
-from fedsim.analysis.results.digits import Digits, choose_digits
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.main_table import TableOptions, build_table
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval, Paired
 from fedsim.analysis.results.run_set import METHOD, RecordedRun, RunSet, is_fraction, list_axes, shorten_key
 from fedsim.analysis.results.x_axis import UPDATES_AXIS, locate_rounds
-from fedsim.analysis.views.comparison import plot_metric
+from fedsim.analysis.views.comparison import build_differences_table, plot_metric
 from fedsim.analysis.views.main_table import tabulate
+from fedsim.analysis.views.table import format_interval
 from fedsim.analysis.views.tuning import list_preparations
 from fedsim.service.run_index import IDS_PER_QUERY
 from fedsim.store.database import Store
@@ -77,9 +77,17 @@ def build_comparison_data(
         mean = locate(results.drawn[label].values(), render_curve(chart.curves[label], points))
         bands.append(about | mean | {"title": method.name, "style": method.style})
     averaged, percent = results.describe_averaging(metric), _is_shown_in_percent(run_set, metric)
-    table = _build_comparison_table(results.compare(metric, "mean" if averaged else "final")) if rows else []
-    if averaged and not results.is_tested(metric):
-        table = [{"label": row["label"], "value": row["value"]} for row in table]
+    paired = results.compare(metric, "mean" if averaged else "final") if rows else Paired({}, "")
+    table, texts = [], []
+    for label, value in paired.intervals.items():
+        intervals, row = {"value": value}, {"label": label, "value": _serialize(value)}
+        if (difference := paired.differences.get(label)) and (results.is_tested(metric) or not averaged):
+            intervals["difference"] = difference
+            row["difference"] = _serialize(difference, p_holm=paired.p_holm[label]) | {
+                "verdict": difference.sign_if_significant
+            }
+        table.append(row)
+        texts.append({key: format_interval(own, metric, percent) for key, own in intervals.items() if own.count})
     estimate = {"title": results.get_title(metric), "curves": averaged, "table": results.describe_mean(metric)}
     return {
         "metric": metric,
@@ -90,42 +98,15 @@ def build_comparison_data(
         "runs": curves,
         "groups": bands,
         "table": table,
-        "text": [_format_row(row, metric, percent) for row in table],
+        "text": texts,
+        "differences": render_json(build_differences_table(results, metric, paired, percent)),
         **({"notes": chart.notes} if chart.notes else {}),
         **({"averaged": estimate} if averaged else {}),
     }
 
 
-def _build_comparison_table(paired: Paired) -> list[dict[str, Any]]:
-    def serialize(interval: ConfidenceInterval, **more: float) -> dict[str, Any]:
-        return {name: finite_or_none(value) for name, value in (asdict(interval) | more).items()}
-
-    rows = {label: {"label": label, "value": serialize(mean)} for label, mean in paired.intervals.items()}
-    for label, difference in paired.differences.items():
-        test = serialize(difference, p_holm=paired.p_holm[label])
-        rows[label]["difference"] = test | {"verdict": difference.sign_if_significant}
-    return [*rows.values()]
-
-
-def _format_row(row: Mapping[str, Any], metric: str, percent: bool) -> dict[str, str]:
-    """Write a row's intervals as "mean [low, high]", with the digits of every other table."""
-    texts = {}
-    for key in ("value", "difference"):
-        interval = row.get(key, {})
-        numbers = [
-            interval[name] * (100 if percent else 1)
-            for name in ("mean", "low", "high")
-            if interval.get(name) is not None
-        ]
-        if not numbers:
-            continue
-        size = numbers[0] if key == "value" else max(map(abs, numbers))
-        digits = Digits.choose(size, 100) if percent else choose_digits(size, metric)
-        mean, *ends = map(digits.format, numbers)
-        texts[key] = f"{mean} [{', '.join(ends)}]" if ends else mean
-        if key == "difference" and ends and interval["p_value"] is None:
-            texts[key] = f"{mean} (no spread)"
-    return texts
+def _serialize(interval: ConfidenceInterval, **more: float) -> dict[str, Any]:
+    return {name: finite_or_none(value) for name, value in (asdict(interval) | more).items()}
 
 
 def _is_shown_in_percent(runs: RunSet, metric: str) -> bool:

@@ -1,4 +1,4 @@
-"""The outputs of three studies equal those that release 0.4 made of the same recorded curves."""
+"""The outputs of three studies have the numbers that release 0.4 made of the same recorded curves."""
 
 import json
 import re
@@ -47,6 +47,8 @@ def write_outputs(folder, kind):
         query = {"run": [f"r{k}" for k in range(9)], "metric": "test_accuracy"}
         if kind == "personalized":  # Release 0.4 sent the scores of the untrained model.
             query = {"run": query["run"][3:], "metric": "personal_accuracy_mean"}
+        reply = Client(create_app(store), "localhost").get("/api/compare", params=query).json()
+        del reply["differences"]  # It repeats `text` as a table.
         outputs = [
             *(table.as_text() for table in (*build_comparison_tables(comparison), *report.tables)),
             *(panel.title for panel in (*comparison.panels, *report.panels)),
@@ -54,7 +56,7 @@ def write_outputs(folder, kind):
             render_latex(build_paper_table(comparison)),
             *map(json.dumps, comparison.as_json()["strategies"]),
             fedsim.table(folder / "fedsim.db", last=2, format="csv"),
-            Client(create_app(store), "localhost").get("/api/compare", params=query).text,
+            json.dumps(reply, separators=(",", ":")),
         ]
     # The last digits of a quantile depend on SciPy's version.
     return re.sub(r"\d+\.\d{7,}(e-\d+)?", lambda number: f"{round(float(number[0]), 6)}", "\n".join(outputs)) + "\n"

@@ -28,6 +28,7 @@ from fedsim.analysis.views.table import (
     build_paired_table,
     format_cell,
     format_difference_with_interval,
+    format_interval,
     name_difference,
 )
 from fedsim.analysis.views.tuning import build_choices_table, build_trials_table
@@ -42,6 +43,12 @@ if TYPE_CHECKING:
 
     from fedsim.analysis.comparison import Comparison, ComparisonMetric
 
+_PAIRING = (
+    "Mean over seeds with 95% confidence interval. Runs with the same seed share their data and client availability, "
+    "so p is from the paired t-test, which Holm's method adjusts for multiple comparisons. Above or below means that "
+    "the interval excludes zero."
+)
+_SIDES = {"above": "▲ above", "below": "▼ below", "": ""}
 _ARROWS = {"higher": " ↑", "lower": " ↓", None: ""}
 
 
@@ -274,3 +281,18 @@ def arrange_panels(
         panels.insert(2, ForestPlot(f"{plots[0].title}: paired difference to {paired.baseline}", rows))
     panels = add_time_and_update_count_plots(panels, budgets, results.read_budget_curves, [*results.groups], band)
     return [*panels, *build_client_panels(results, band)]
+
+
+def build_differences_table(results: Results, metric: str, paired: Paired, percent: bool) -> Table:
+    """Return the dashboard's paired differences, in which each mean is written with its interval."""
+    subject = f"Final {results.get_title(metric)}" + " (%)" * percent
+    if results.describe_averaging(metric):
+        subject = f"{results.get_title(metric).capitalize()}, {results.describe_mean(metric)}"
+    is_tested = results.is_tested(metric) or not results.describe_averaging(metric)
+    shown = ["seeds", *["difference", "pairs", "p", "p (Holm)"] * is_tested]
+    table = build_paired_table(
+        _PAIRING, paired, results.titles, shown, write=partial(format_interval, metric=metric, percent=percent)
+    )
+    sides = {label: _SIDES[own.sign_if_significant] for label, own in paired.differences.items() if is_tested}
+    table = replace(table, header=("Method", subject, *table.header[2:]))
+    return add_columns(table, {"": [sides.get(label, "") for label in paired.values]})

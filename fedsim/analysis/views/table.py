@@ -8,7 +8,7 @@ from itertools import groupby
 from math import isfinite
 from typing import Any
 
-from fedsim.analysis.results.digits import choose_digits, format_number
+from fedsim.analysis.results.digits import Digits, choose_digits, format_number
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval, Paired, PairedDifference
 
 MEAN_HEADING = "mean ± 95 % CI"
@@ -143,33 +143,46 @@ def format_difference_with_interval(difference: PairedDifference, metric: str = 
     >>> format_difference_with_interval(PairedDifference(0.0652, 0.0146, 0.1158, 5, 0.02))
     '+0.065 [+0.015, +0.116]'
     """
-    numbers = difference.mean, difference.low, difference.high
-    digits = choose_digits(max(filter(isfinite, map(abs, numbers)), default=0.0), metric)
-    mean, low, high = (digits.format(number, "+") for number in numbers)
-    if difference.has_no_spread and low == high:
+    return format_interval(difference, metric, sign="+")
+
+
+def format_interval(interval: ConfidenceInterval, metric: str, percent: bool = False, sign: str = "") -> str:
+    """Format an interval as "mean [low, high]". A difference may be near 0, so its ends decide the digits."""
+    numbers = [number * (100 if percent else 1) for number in (interval.mean, interval.low, interval.high)]
+    deciding = numbers if isinstance(interval, PairedDifference) else numbers[:1]
+    size = max(filter(isfinite, map(abs, deciding)), default=0.0)
+    digits = Digits.choose(size, 100) if percent else choose_digits(size, metric)
+    mean, low, high = (digits.format(number, sign) for number in numbers)
+    if isinstance(interval, PairedDifference) and interval.has_no_spread and low == high:
         return f"{mean} (no spread)"
-    return f"{mean} [{low}, {high}]" if isfinite(difference.low) else mean
+    return f"{mean} [{low}, {high}]" if isfinite(interval.low) else mean
 
 
 def build_paired_table(
-    title: str, paired: Paired, names: Mapping[str, str], shown: Collection[str], metric: str = "", seeds: int = 0
+    title: str,
+    paired: Paired,
+    names: Mapping[str, str],
+    shown: Collection[str],
+    metric: str = "",
+    seeds: int = 0,
+    write: Callable[[ConfidenceInterval], str] | None = None,
 ) -> Table:
     """Tabulate each method's mean, with those of the columns seeds, difference, pairs, p and p (Holm) that are `shown`.
 
-    `names` are by label. A count of seeds is given out of `seeds`, unless that is 0.
+    `names` are by label. A count of seeds is given out of `seeds`, unless that is 0. `write` replaces the usual
+    text of means and differences.
     """
     keys = [key for key in ("seeds", "difference", "pairs", "p", "p (Holm)") if key in shown]
     rows = []
     for label, mean in paired.intervals.items():
         cells = {"seeds": f"{mean.count}/{seeds}" if seeds else str(mean.count), "difference": "baseline"}
         if difference := paired.differences.get(label):
-            cells["difference"] = format_difference_with_interval(difference, metric)
+            cells["difference"] = write(difference) if write else format_difference_with_interval(difference, metric)
             cells["pairs"] = str(difference.count)
             cells["p"] = "<1e-16" if difference.p_value < 1e-16 else format_number(difference.p_value, ".2g")
             cells["p (Holm)"] = format_number(paired.p_holm[label], ".2g")
-        rows.append(
-            (names.get(label, label), format_mean_with_interval(mean, metric), *(cells.get(key, "") for key in keys))
-        )
+        text = write(mean) if write else format_mean_with_interval(mean, metric)
+        rows.append((names.get(label, label), text, *(cells.get(key, "") for key in keys)))
     versus = name_difference(names.get(paired.baseline, paired.baseline), paired.level)
     return Table(title, ("", MEAN_HEADING, *(versus if key == "difference" else key for key in keys)), tuple(rows))
 

@@ -1,9 +1,9 @@
 // The comparison page: curves, bands over seeds, and paired differences.
 import { Chart, band, line, lineSample } from "./charts.js";
 import { fetchJson, errorNotice, h, showConnectionState, buildQuery } from "./dom.js";
-import { addTitles, capitalize, metricName, formatNumber, metricTitle, valueFormat } from "./format.js";
+import { addTitles, capitalize, metricName, metricTitle, valueFormat } from "./format.js";
 import { selectedRuns } from "./list.js";
-import { resultsTable } from "./results.js";
+import { renderTable, resultsTable } from "./results.js";
 
 const AXES = { round: "rounds", virtual: metricName("virtual_s"), updates: metricName("client_updates"), bytes: "bytes exchanged", up: metricName("bytes_up"), wall: "training time (s)" };
 const BANDS = { auto: "automatic", ci: "95% confidence interval", sd: "± standard deviation", range: "range", none: "none" };
@@ -94,7 +94,7 @@ export function showCompare(main, params) {
       chart.hint.textContent = noMetric + noAxis + (result.averaged ? `${result.averaged.curves}${several && view.seeds ? "; " : ""}` : "") + (several && view.seeds ? `mean over seeds${result.band === "none" ? "" : `; band: ${BANDS[result.band]}`}` : "");
       chart.hint.textContent = [chart.hint.textContent, ...(result.notes ?? [])].filter(Boolean).join("; ");
       chart.refresh();
-      table.replaceChildren(...differences(result, view));
+      table.replaceChildren(h("header", {}, h("h2", {}, "Paired differences")), ...renderTable(result.differences, "differences", "Paired differences"));
     }
     function remove(removed) {
       location.hash = `#/compare?${buildQuery({ run: runs.map((run) => run.id).filter((one) => !removed.includes(one)), metric: view.metric, x: view.x, band: view.band })}`;
@@ -137,21 +137,3 @@ function chip(group, remove) {
   const drop = h("button", { type: "button", "aria-label": `Remove ${group.title}`, onclick: () => remove(group.runs) }, "×");
   return h("li", { className: "card" }, mark, h("a", { href: `#/runs/${group.runs[0]}`, title: group.label }, group.title), h("small", {}, seeds + excluded), drop);
 }
-
-function differences(result, view) {
-  if (!result.table.length) return [h("h2", {}, "Differences"), h("p", { className: "quiet" }, "No results to compare yet.")];
-  const { unit } = valueFormat(result.percent);
-  const subject = result.averaged ? `${capitalize(result.averaged.title)}, ${result.averaged.table}` : `Final ${metricName(view.metric)}${unit}`;
-  const heads = ["", subject, "Seeds", `Difference from ${result.groups[0].title}`, "Paired seeds", "p-value", "p-value (Holm)", ""];
-  const rows = result.table.map((row, k) => {
-    const found = row.difference;
-    const verdict = { above: "▲ above", below: "▼ below" }[found?.verdict] ?? "";
-    const cells = [result.text[k].value ?? "–", String(row.value.count), found ? (result.text[k].difference ?? "–") : k ? "not ranked" : "baseline", found ? String(found.count) : "", found ? formatNumber(found.p_value, 2) : "", found ? formatNumber(found.p_holm, 2) : ""];
-    return h("tr", {}, h("th", { scope: "row" }, result.groups[k].title), cells.map((cell) => h("td", { className: "num" }, cell)), h("td", { className: "verdict" }, verdict));
-  });
-  const title = h("header", {}, h("h2", {}, "Paired differences"));
-  const table = h("table", { id: "differences" }, h("thead", {}, h("tr", {}, heads.map((text, k) => h("th", { scope: "col", className: k && k < 7 ? "num" : "" }, text)))), h("tbody", {}, rows));
-  const note = "Mean over seeds with 95% confidence interval. Runs with the same seed share their data and client availability, so differences are paired by seed. The p-value is from the paired t-test, and the Holm p-value is adjusted for multiple comparisons. Above or below means that the interval excludes zero.";
-  return [title, h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": "Paired differences" }, table), h("p", { className: "quiet" }, note)];
-}
-

@@ -22,7 +22,7 @@ export function resultsTable() {
       const { content } = await fetchJson(`/api/table?${buildQuery({ ...query, spread: spread.value, rank: rank.checked })}`);
       if (request !== latestRequest) return;
       table = content;
-      body.replaceChildren(...render(table));
+      body.replaceChildren(...renderTable(table, "results", "Table of results"));
     } catch (error) {
       if (request !== latestRequest) return;
       table = null;
@@ -33,13 +33,14 @@ export function resultsTable() {
   return { node: h("section", { className: "card table-card", "aria-label": "Results" }, bar, body), load };
 }
 
-function render({ header, row_titles: titles, rows, notes, tuning }) {
+// Draw a `Table` as fedsim/analysis/render/dashboard.py sends it.
+export function renderTable({ header, row_titles: titles, rows, notes, tuning }, id, label) {
   const heads = header.map((spans, depth) => h("tr", {},
     titles.map((title) => (depth === header.length - 1 ? h("th", { scope: "col" }, title) : h("td"))),
     spans.map(({ text, span }) => h(text ? "th" : "td", { scope: text ? "col" : null, colspan: String(span), className: span > 1 ? "spanning" : "num" }, text))));
   const lines = rows.map(({ names, cells }) => h("tr", {}, names.map((name) => h("th", { scope: "row" }, name)), cells.map(cell)));
-  const table = h("table", { id: "results" }, h("thead", {}, heads), h("tbody", {}, lines));
-  return [h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": "Table of results" }, table), h("p", { className: "quiet" }, notes.join(" ")), ...(tuning ? renderTuning(tuning) : [])];
+  const table = h("table", { id }, h("thead", {}, heads), h("tbody", {}, lines));
+  return [h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": label }, table), h("p", { className: "quiet" }, notes.join(" ")), ...(tuning ? renderTuning(tuning) : [])];
 }
 
 // One line for each method, which opens to its trials. A run that is in this store links to its page.
