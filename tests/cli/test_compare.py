@@ -33,7 +33,7 @@ def scenario(tmp_path: Path) -> str:
 def test_tables_show_means_paired_differences_and_rounds_to_target(
     scenario: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    command = ["compare", scenario, "--strategies", "fedavg,fedstale:beta=0.3,mifa", "--seeds", "3"]
+    command = ["compare", scenario, "--strategies", "fedavg,fedstale:beta=0.3,mifa", "--seeds", "3", "--details"]
     assert main([*command, "--out", str(tmp_path / "all"), "--target", "distance=0.5"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[0].startswith("seed 3  fedavg  completed  test loss ")
@@ -62,10 +62,10 @@ def test_repeated_compare_reuses_finished_runs(
     first = capsys.readouterr().out
     assert main(command) == 0
     again = capsys.readouterr().out
-    assert again.replace(" (finished before)", "") == first
-    assert again.count("(finished before)") == 4
+    assert again.replace(", 4 of them finished before", "") == first
+    assert "finished before" in again
     assert main([*command, "--overwrite"]) == 0
-    assert "(finished before)" not in capsys.readouterr().out
+    assert "finished before" not in capsys.readouterr().out
 
 
 def test_the_exit_code_is_that_of_the_worst_run(

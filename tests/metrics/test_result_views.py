@@ -62,7 +62,7 @@ def test_a_metric_in_one_file_reaches_every_output(capsys):
     progress, _, results = "".join(capsys.readouterr()).partition("completed after")
     assert title in progress
     assert (title in results, "  number  " in results, "  hidden  " in results) == (True, True, False)
-    options = shlex.split("--strategies fedavg,local --seeds 1 --parallel 1 --out study")
+    options = shlex.split("--strategies fedavg,local --seeds 1 --parallel 1 --out study --details")
     assert main(["compare", "s.yaml", *options, *hook]) == 0
     assert title in capsys.readouterr().out
     table = pd.read_csv("study/comparison.csv")

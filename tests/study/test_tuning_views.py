@@ -48,7 +48,7 @@ def compare(folder, *options):
 @pytest.fixture(scope="module")
 def tuned(tmp_path_factory):
     folder = tmp_path_factory.mktemp("tuned")
-    return folder, compare(folder, "--tune=client.lr=0.001,0.01", "--tune-seeds=1")
+    return folder, compare(folder, "--tune=client.lr=0.001,0.01", "--tune-seeds=1", "--details")
 
 
 @pytest.fixture(scope="module")

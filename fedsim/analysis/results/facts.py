@@ -143,11 +143,17 @@ def list_caveats(settings: Settings, *metrics: str) -> tuple[str, ...]:
             for text in caveat(results, label, metric):
                 places.setdefault(text, {}).setdefault(method.name, {})[setting] = None
     counts = Counter(method.name for results in settings.values() for method in results.methods.values())
-    notes = []
+    by_subject: dict[str, list[str]] = {}
     for text, methods in places.items():
         names = [name if len(own) == counts[name] else f"{name} in {'; '.join(own)}" for name, own in methods.items()]
-        notes.append(f"{text[0].upper()}{text[1:]}." if counts.keys() == {*names} else f"{', '.join(names)}: {text}.")
+        by_subject.setdefault("" if counts.keys() == {*names} else ", ".join(names), []).append(text)
+    notes = [_as_sentence(text) for text in by_subject.pop("", ())]
+    notes += [" ".join([f"{who}: {first}.", *map(_as_sentence, more)]) for who, (first, *more) in by_subject.items()]
     return (*notes, *(_describe_study(settings) if GENERAL in metrics else ()))
+
+
+def _as_sentence(text: str) -> str:
+    return f"{text[0].upper()}{text[1:]}."
 
 
 def list_chart_caveats(settings: Settings, metric: str) -> tuple[str, ...]:

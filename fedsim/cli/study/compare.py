@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -29,10 +28,13 @@ from fedsim.cli.study.progress import (
     print_runs_without_clients,
     print_scenario_warnings,
 )
+from fedsim.cli.study.progress_line import ProgressLine
 
 if TYPE_CHECKING:
     from fedsim.analysis.comparison import ComparedRun, Comparison
     from fedsim.analysis.comparison_grid import ComparisonGrid
+
+ANSWER_WIDTH = 100
 
 
 def compare(
@@ -84,7 +86,9 @@ def compare(
     lanes: LanesOption = True,
     overwrite: OverwriteStudyOption = False,
     set_: SetOption = None,
-    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the tables.")] = False,
+    quiet: Annotated[
+        bool, typer.Option("--quiet", "-q", help="Print no progress and no warnings about the scenario.")
+    ] = False,
     device: DeviceOption = None,
     personal: Annotated[
         str | None,
@@ -97,6 +101,9 @@ def compare(
         list[str] | None,
         typer.Option(metavar="KEY=VALUE,...", help="Run every entry with each of these values; repeat for a grid."),
     ] = None,
+    details: Annotated[
+        bool, typer.Option("--details", help="Also print each run, and a table for each metric.")
+    ] = False,
 ) -> None:
     """Compare strategies on the same data and client availability. Write paired differences, plots and a report.
 
@@ -143,25 +150,13 @@ def compare(
     ):
         forking.start_fork_server()  # The fork server starts up while this process imports the remaining modules.
 
-    from fedsim.analysis.comparison_files import (
-        CSV_FILE,
-        HTML_FILE,
-        JSON_FILE,
-        MARKDOWN_FILE,
-        PDF_FILE,
-        PICTURE_FILE,
-        PNG_FILE,
-        TABLE_CSV_FILE,
-        TEX_FILE,
-    )
     from fedsim.analysis.comparison_grid import ComparisonGrid
-    from fedsim.analysis.tuning import TUNING_FILE as TUNING
-    from fedsim.analysis.views.comparison import build_answer, build_details
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target_metric_value
     from fedsim.study.search.tuning_options import read_tuning_request
 
-    with exit_on_interrupt_signal():
+    line = ProgressLine()
+    with exit_on_interrupt_signal(), nullcontext() if quiet or details else line.showing() as progress:
         comparison = run_all(
             loaded,
             seeds=seed_list,
@@ -173,22 +168,16 @@ def compare(
             overwrite=overwrite,
             parallel=parallel,
             lanes=lanes,
-            on_result=None if quiet else print_run_result,
-            on_progress=None if quiet else partial(typer.echo, err=True),
+            on_result=print_run_result if details and not quiet else None,
+            on_progress=None if quiet else line.print_above,
+            progress=progress,
         )
-    if isinstance(comparison, ComparisonGrid):
-        _print_grid(comparison)
-        print_dashboard_command(comparison.folder)
-        raise typer.Exit(comparison.exit_code)
-    for table in (*build_details(comparison), build_answer(comparison)):
-        typer.echo(f"\n{table.as_text()}")
-    tuning_files = [TUNING, PICTURE_FILE] if (comparison.folder / PICTURE_FILE).exists() else []
-    names = ", ".join((CSV_FILE, JSON_FILE, PNG_FILE, HTML_FILE, *tuning_files))
-    paper_files = ", ".join((PDF_FILE, TEX_FILE, MARKDOWN_FILE, TABLE_CSV_FILE))
-    typer.echo(f"\n{comparison.folder}/: {names}; for a paper {paper_files}; and a folder for each run")
-    for reason in comparison.rerun_reasons:
+    parts = comparison.comparisons if isinstance(comparison, ComparisonGrid) else {"": comparison}
+    for setting, part in parts.items():
+        _print_before_answer(part, setting, details)
+    for reason in dict.fromkeys(reason for part in parts.values() for reason in part.rerun_reasons):
         typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
-    print_failed_or_empty_runs(comparison)
+    _print_answer(comparison, details)
     print_dashboard_command(comparison.folder)
     if comparison.exit_code:
         raise typer.Exit(comparison.exit_code)
@@ -226,21 +215,31 @@ def _naming_the_across_option() -> Iterator[None]:
         raise ScenarioError(renamed) from None
 
 
-def _print_grid(grid: ComparisonGrid) -> None:
-    from fedsim.analysis.comparison_files import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
-    from fedsim.analysis.comparison_grid import SETTINGS_FOLDER, format_grid_as_text
-    from fedsim.analysis.publish import FIGURE_FILE
+def _print_before_answer(comparison: Comparison, setting: str, details: bool) -> None:
+    from fedsim.analysis.views.clients import build_group_tables
+    from fedsim.analysis.views.comparison import build_details
 
-    for label, comparison in grid.comparisons.items():
-        if comparison.tuning is not None and comparison.tuning.budget is None:
-            typer.echo(f"\n{label}: {comparison.tuning.as_table().as_text()}")
-    typer.echo(f"\n{format_grid_as_text(grid)}")
-    files = ", ".join((TEX_FILE, MARKDOWN_FILE, TABLE_CSV_FILE, FIGURE_FILE))
-    typer.echo(f"{grid.folder}/: {files}; the tests of each setting in {SETTINGS_FOLDER}/; and a folder for each run")
-    for reason in dict.fromkeys(reason for part in grid.comparisons.values() for reason in part.rerun_reasons):
-        typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
-    for label, comparison in grid.comparisons.items():
-        print_failed_or_empty_runs(comparison, f", {label}")
+    for table in build_details(comparison) if details else build_group_tables(comparison._results):
+        typer.echo(f"\n{setting and f'{setting}: '}{table.as_text()}")
+    print_failed_or_empty_runs(comparison, setting and f", {setting}")
+
+
+def _print_answer(study: Comparison | ComparisonGrid, details: bool) -> None:
+    from fedsim.analysis.comparison_grid import ComparisonGrid, format_grid_as_text
+    from fedsim.analysis.render.text import render_text, wrap_line
+    from fedsim.analysis.views.comparison import build_answer
+
+    if isinstance(study, ComparisonGrid):
+        typer.echo(f"\n{format_grid_as_text(study)}")
+    else:
+        typer.echo(f"\n{render_text(build_answer(study), ANSWER_WIDTH)}\n")
+    patterns = ("comparison.*", "table.*", "figure.*", "tuning.*", "settings")
+    files = [path.name + "/" * path.is_dir() for pattern in patterns for path in sorted(study.folder.glob(pattern))]
+    folder = study.folder.relative_to(Path.cwd()) if study.folder.is_relative_to(Path.cwd()) else study.folder
+    reused = sum(entry.outcome.was_reused for entry in study.entries)
+    typer.echo(f"{folder}/: {len(study.entries)} runs" + f", {reused} of them finished before" * bool(reused))
+    hint = "" if details else "; --details prints the other tables"
+    typer.echo("\n".join(wrap_line(f"  {', '.join(files)}{hint}", ANSWER_WIDTH, "  ")))
 
 
 def print_failed_or_empty_runs(comparison: Comparison, setting: str = "") -> None:

@@ -71,7 +71,7 @@ export class Chart {
       if (!charts.has(this)) return;
       const { traces, layout = {} } = this.make();
       if (this.log) traces.forEach(hideNonPositive);
-      await Plotly.react(this.plot, traces, this.layout(layout, traces), { displayModeBar: false, responsive: true });
+      await Plotly.react(this.plot, traces, this.layout(layout, traces), { displayModeBar: false, responsive: true, typesetMath: false });
     } finally {
       this.busy = false;
     }
