@@ -108,7 +108,7 @@ def test_repeated_comparison_reuses_the_tuning_runs(tmp_path: Path, capsys: pyte
         "model: {name: point, init: [4.0]}\ncompare: [{name: fedavg}, {name: fedstale}]\n"
     )
     command = ["compare", str(file), "--tune", "client.lr=0.1,0.5", "--tune", "strategy.beta=0.5,1"]
-    command += ["--tune-seeds", "1", "--seeds", "1", "--out", str(tmp_path / "all")]
+    command += ["--tune-seeds", "1", "--seeds", "1", "--details", "--out", str(tmp_path / "all")]
     assert main(command) == 0
     first = capsys.readouterr()
     assert "picked for fedavg: client.lr=0.5 (at the edge of client.lr)" in first.err
