@@ -63,7 +63,7 @@ def test_panels_option_draws_one_panel_per_value(store: Store) -> None:
         ("test loss, lr 0.1", ["FedAvg", "MIFA"]),
         ("test loss, lr 0.2", ["FedAvg", "MIFA"]),
     ]
-    assert [*found.render_panels("svg")] == ["test-loss-lr-0-1", "test-loss-lr-0-2"]
+    assert [*found.name_panels()] == ["test-loss-lr-0-1", "test-loss-lr-0-2"]
 
 
 def test_figure_command_follows_the_scenario_section(store: Store, tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ def test_one_run(clients, capsys):
     progress, _, results = "".join(capsys.readouterr()).partition("completed after")
     assert ("test accuracy" in progress, "personal accuracy" in progress) == (False, bool(clients))
     assert {*re.findall(r"(?m)^  (?:test |accuracy of).*  (.+)", results)} == {"not measured"}
-    assert "test loss</td><td>not measured" in run._repr_html_()
+    assert "test loss</th><td>not measured" in run._repr_html_()
     titles = [axes.get_title("left") or axes.get_title() for axes in run.plot().axes if axes.lines]
     assert {title.split()[0].lower() for title in titles} == ({"personal", "train"} if clients else {"train"})
     assert main(["runs"]) == 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -179,6 +180,10 @@ class MetricCurvesFigure:
         # All subplots have the same x axis, so they must agree on its scale.
         x = replace(self._x_options, is_log=all(map(needs_log_x_axis, panels)))
         return [replace(panel, x=x) for panel in panels]
+
+    def name_panels(self) -> dict[str, MetricSubplot]:
+        """Return the subplots by a form of their title that suits a file's name."""
+        return {re.sub(r"\W+", "-", panel.title).strip("-"): panel for panel in self.panels}
 
     def _build_subplots(self, metric: str, styles: Mapping[str, int]) -> list[MetricSubplot]:
         subplots = []

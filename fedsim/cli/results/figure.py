@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import Annotated
 
@@ -66,7 +65,7 @@ def figure(
     labels = {"title": title, "xlabel": xlabel, "ylabel": ylabel, "percent": percent or None}
     limits = {"xlim": _parse_limits(xlim, "--xlim"), "ylim": _parse_limits(ylim, "--ylim")}
     with open_figure(what, parse_where_options(where), store, {**options, **labels, **limits}) as curves:
-        named = {re.sub(r"\W+", "-", panel.title).strip("-"): panel for panel in curves.panels}
+        named = curves.name_panels()
         parts = {name: render_figure(curves, kind, named.get(name)) for name in (named if each else [""])}
         excluded, rows = curves.excluded_runs_note, curves.runs.runs
     for panel_name, content in parts.items():
