@@ -61,6 +61,7 @@ from fedsim.models.modules.gradient_checkpointing import enable_gradient_checkpo
 from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
 from fedsim.models.modules.tied_weights import move_module_to_device
 from fedsim.models.modules.trial_run import trial_run
+from fedsim.models.modules.weight_files import load_client_weights
 from fedsim.privacy.clipping import clip_update_norms
 from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error
 from fedsim.task import Loss, choose_default_loss
@@ -223,6 +224,8 @@ class Trainer:
 
     def create_initial_model(self, *numbers: int) -> Parameters:
         """Return the initial model as a flat vector. `numbers` are those of `create_module`."""
+        if numbers and numbers[0] < len(self._client_models_from_file):
+            return self._client_models_from_file[numbers[0]].copy()
         initial = None if self._initial_values is None else self._initial_values[: self.layout.size]
         drawn = self._config.create_initial_parameters(self.layout, self._seed, *numbers, module_values=initial)
         if self._initial_values is None:
@@ -233,6 +236,13 @@ class Trainer:
         if drawn is None and numbers and self._config.initial_weights_source is None:
             drawn = flatten_module_to_vector(self.create_module(*numbers), self._config.buffer_mode)[: self.layout.size]
         return self._initial_values.copy() if drawn is None else np.concatenate([drawn, buffers])
+
+    @cached_property
+    def _client_models_from_file(self) -> list[Parameters]:
+        if (weights := self._config.initial_weights_source) is None:
+            return []
+        modules = load_client_weights(self.create_module(), weights, len(self._counts))
+        return [flatten_module_to_vector(module, self._config.buffer_mode) for module in modules]
 
     def build_full_model(self, params: Parameters) -> Parameters:
         """Expand the server's flat model with the layers that personalization keeps on the clients, if any."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 from fedsim.core import ClientData, ScenarioError
@@ -9,6 +12,18 @@ from fedsim.core.client_names import ClientNames
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.indices import find_indices
 from fedsim.data.partitions.natural import Natural
+
+_GIVEN_NAMES: ContextVar[ClientNames | None] = ContextVar("given client names", default=None)
+
+
+@contextmanager
+def naming_clients(names: ClientNames) -> Iterator[None]:
+    """Check scenarios against these names. A deployment knows its clients, but has only placeholder data."""
+    token = _GIVEN_NAMES.set(names)
+    try:
+        yield
+    finally:
+        _GIVEN_NAMES.reset(token)
 
 
 def get_client_names(data: ClientData, first_format: int | None = None) -> ClientNames:
@@ -19,6 +34,8 @@ def get_client_names(data: ClientData, first_format: int | None = None) -> Clien
 
 def predict_client_names(config: Any, count: int) -> ClientNames | None:
     """Return the names of a dataset's `count` clients without loading it, or None if only its content can tell."""
+    if (given := _GIVEN_NAMES.get()) is not None:
+        return given
     partition = getattr(config, "partition", None)
     if (fixed := find_indices(partition)) is not None:
         try:

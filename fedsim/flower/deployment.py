@@ -3,6 +3,7 @@
     deployment.json                       the format, the run's id and the settings
     checkpoints/state.npz                 the server's state, the roster and each round's cohort
     checkpoints/update-CLIENT-ROUND.npz   a stored update
+    checkpoints/model-CLIENT-ROUND.npz    in gossip, the model of a client that has trained
 
 A round is finished once state.npz is replaced. Its updates and metrics are written before that, and the updates that
 it supersedes are removed afterward. params.npz and schedule.npz are derived from the state.
@@ -11,7 +12,7 @@ it supersedes are removed afterward. params.npz and schedule.npz are derived fro
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, replace
@@ -21,6 +22,8 @@ from typing import Any, Protocol
 from zipfile import BadZipFile
 
 import numpy as np
+from safetensors import SafetensorError
+from safetensors.numpy import load as from_safetensors
 from safetensors.numpy import save as to_safetensors
 
 from fedsim.core import Population, ScenarioError
@@ -154,6 +157,11 @@ class Deployment:
         atomic_write(self.path / SETTINGS_FILE, json.dumps(self.settings, indent=1).encode())
         atomic_write(self.path / INITIAL_MODEL_FILE, to_safetensors(initial))
 
+    def load_initial(self, restore: Callable[[Arrays], None]) -> None:
+        """Pass the arrays of `begin` to `restore`."""
+        with _reading(self.path / INITIAL_MODEL_FILE):
+            restore(from_safetensors((self.path / INITIAL_MODEL_FILE).read_bytes()))
+
     def load(self, initial: ServerState, roster: Roster, stored: ClientFiles) -> ServerState:
         """Return the state after the last finished round, and fill `roster` and `stored`."""
         if self.is_new:
@@ -213,7 +221,7 @@ class Deployment:
             file.key for file in iterate_input_files({"strategy": self.scenario.strategy}, self.scenario.folder)
         }:
             section, name = find_parent_container(sections, key)
-            if ".py:" in str(section[name]):
+            if ".py:" in str(section[name]) or resolve_path(str(section[name]), self.scenario.folder).is_file():
                 section[name] = str(resolve_path(section[name], self.scenario.folder).absolute())
         rule = sections["strategy"]
         known = self.population.probabilities if self.scenario.strategy.needs_probabilities() else None
@@ -251,6 +259,6 @@ def _read_arrays(file: Path) -> Arrays:
 def _reading(file: Path) -> Iterator[None]:
     try:
         yield
-    except (*METADATA_ERRORS, BadZipFile, EOFError, RuntimeError) as error:
+    except (*METADATA_ERRORS, BadZipFile, EOFError, SafetensorError, RuntimeError) as error:
         text = f"{file}: is missing or damaged ({error}); restore it, or start again with another `out`"
         raise NoCheckpointError(text) from error

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from flwr.app import MetricRecord
 
-from fedsim.core.contracts import Parameters
+from fedsim.core.contracts import Parameters, PeerRule
 from fedsim.engine.round.metrics import compute_squared_norm, compute_update_variance
 from fedsim.engine.run.flower_app import APP_METRIC_NAMES
 from fedsim.engine.run.folder import ROUNDS_FILE, SUMMARY_FILE, hash_params
@@ -33,7 +33,7 @@ from fedsim.store.missing_rounds import read_round_events
 from fedsim.store.sink import DatabaseSink
 from fedsim.system.versions import read_package_versions
 
-COLUMNS = ("round", "cohort_size", "empty_round", "num_invited", "num_crashed", "update_norm", "update_variance")
+COLUMNS = ("round", "cohort_size", "empty_round", "num_invited", "num_crashed", "update_norm")
 EVALUATION_PREFIXES = ("test_", "evaluate.", "server.")
 MAX_METRICS = 500
 """The number of names that are recorded for each of training, client evaluation and server evaluation."""
@@ -69,7 +69,8 @@ class Reporter:
             "store": resolve_run_database_address(path, scenario.metrics.store),
         }
         sinks = [*scenario.metrics.open(path), DatabaseSink(self._description["store"], path / SPOOL_FILE)]
-        self._csv = RoundsCsvWriter(path / ROUNDS_FILE, COLUMNS)
+        spread = "consensus_distance" if isinstance(scenario.strategy, PeerRule) else "update_variance"
+        self._csv = RoundsCsvWriter(path / ROUNDS_FILE, (*COLUMNS, spread))
         self._csv.remove_rounds_after(deployment.rounds)
         self._recorder = RunEventRecorder(sinks)
         text = json.dumps(settings["scenario"], indent=1)

@@ -147,7 +147,7 @@ class Roster:
             node.is_reported = time > 0
             if time:
                 self._warn(
-                    f"a new node takes the place and stored update of client {place}, whose node {holders[place][0]} "
+                    f"a new node takes the place and state of client {place}, whose node {holders[place][0]} "
                     f"is disconnected; it may be a restart or another client; {USE_MOD}"
                 )
 

@@ -82,6 +82,7 @@ class DeployedStrategy(Strategy):
         self._outcome: RoundResult | None = None
         self._send: Callable[[list[Message]], Iterable[Message]] | None = None
         self._timeout: float | None = None
+        self._last_round: int | None = None
         self._ttl: float | None = None
         self._noise: NoiseWrapper | None = None
         self._has_trained = False
@@ -149,6 +150,7 @@ class DeployedStrategy(Strategy):
         def send(messages: Iterable[Message]) -> Iterable[Message]:
             return grid.send_and_receive(messages, timeout=timeout)
 
+        self._last_round = num_rounds
         initial_arrays = self._reset(initial_arrays)
         with self._sending(send, timeout), self._open_folder(num_rounds, train_config) as finished:
             if not finished:

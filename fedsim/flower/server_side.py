@@ -1,4 +1,4 @@
-"""Use a fedsim aggregation rule as a Flower `Strategy` in your own ServerApp, with unchanged ClientApps.
+"""Use an aggregation rule or gossip as a Flower `Strategy` in your own ServerApp, with unchanged ClientApps.
 
     strategy = fedsim.flower.strategy("fedstale", beta=0.5, probabilities=[0.5] * 10, num_clients=10, seed=1)
     result = strategy.start(grid=grid, initial_arrays=ArrayRecord(model.state_dict()), num_rounds=20)
@@ -11,30 +11,36 @@ and `running_var`, and the arrays in `buffers`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAvg
 
 from fedsim.core import EnvironmentInfo, Population, Rule, ScenarioError
+from fedsim.core.client_names import ClientNames
+from fedsim.data.client_naming import naming_clients
 from fedsim.engine.experiment import compute_objective_weights
 from fedsim.flower.deployment import Saving
 from fedsim.flower.flat_model import BATCH_NORM_BUFFERS as BATCH_NORM_BUFFERS
+from fedsim.flower.gossip import ServerAppGossip
 from fedsim.flower.replies import NUM_EXAMPLES_KEY as NUM_EXAMPLES_KEY
 from fedsim.flower.rounds import CONNECTION_WAIT_S as CONNECTION_WAIT_S
 from fedsim.flower.rounds import POLL_INTERVAL_S as POLL_INTERVAL_S
 from fedsim.flower.server_app_strategy import ServerAppStrategy as ServerAppStrategy
 from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.selector import reject_adaptive_selector
-from fedsim.scenario import Scenario, from_dict, override
+from fedsim.scenario import Scenario, from_dict, override, scenario_hash
+from fedsim.strategies.gossip import Gossip
 from fedsim.strategies.shorthands.fedprox import FedProx
 
 
 def strategy(
-    name: str | Rule,
+    name: str | Rule | Gossip,
     *,
     num_clients: int,
     probabilities: float | Sequence[float] | str | None = None,
@@ -47,9 +53,10 @@ def strategy(
     identities: Sequence[str | int] | None = None,
     min_available_nodes: int | None = None,
     buffers: Sequence[str | int] | None = None,
+    initial_models: Callable[[int], ArrayRecord] | None = None,
     **options: Any,
-) -> ServerAppStrategy:
-    """Return a strategy for Flower's message API that runs one of fedsim's aggregation rules.
+) -> ServerAppStrategy | ServerAppGossip:
+    """Return a strategy for Flower's message API that runs one of fedsim's aggregation rules, or gossip.
 
     Each round's participants are drawn from the participation process, as in a fedsim run with the same seed.
     A sampled client is absent if it is not connected, or does not deliver a valid reply in time.
@@ -73,11 +80,13 @@ def strategy(
     identities : what each client reports through `identity_mod`, if that is not its number.
     min_available_nodes : each round waits until this many nodes are connected. By default, only the first one waits.
     buffers : further arrays that are buffers, by position, by name or by the part of their name after the last dot.
+    initial_models : for gossip, maps a client's number to its first model. By default, all start from `initial_arrays`.
     options : the rule's options. If `name` is a `Rule` object, they override its fields.
 
     Returns
     -------
-    A Flower strategy. Call its `start` method in your ServerApp.
+    A Flower strategy. Call its `start` method in your ServerApp. Gossip returns the mean of all clients' models, and
+    its method `client_arrays(client)` gives each of them.
 
     Raises
     ------
@@ -109,6 +118,7 @@ def strategy(
         "identities": identities,
         "min_available_nodes": min_available_nodes,
         "buffers": buffers,
+        "initial_models": initial_models,
     }
     own = {key: value for key, value in own.items() if value is not None}
     for key in list(own):
@@ -116,48 +126,88 @@ def strategy(
         with suppress(ScenarioError):
             _build_minimal_scenario(name, num_clients, participation, seed, {**options, key: own[key]})
             options[key] = own.pop(key)
-    scenario = _build_minimal_scenario(name, num_clients, participation, seed, options)
+    # A graph's file may name the clients. Under a rule, a saved deployment has read its files by position.
+    is_gossip = getattr(name, "name", name) == "gossip"
+    names = ClientNames.create(_read_identities(identities, num_clients) if is_gossip else None)
+    with naming_clients(names):
+        scenario = _build_minimal_scenario(name, num_clients, participation, seed, options)
+        if isinstance(scenario.strategy, Gossip):
+            scenario = _prepare_gossip(scenario, own.pop("initial_models", None), options)
+        elif "initial_models" in own:
+            raise ScenarioError("initial_models: only gossip has a model for each client; remove this argument")
+        else:
+            _check_rule(scenario.strategy)
+        settings = _read_deployment_options(scenario, num_clients, **own)
     rule = scenario.strategy
-    rule_name = rule.name
-    if not isinstance(rule, Rule):
-        raise ScenarioError(
-            f"strategy: {rule_name} cannot be used in your own ServerApp; "
-            "choose one of fedsim's aggregation rules that train a single server model, such as fedavg"
-        )
-    if rule.get_correction() is not None or not rule.has_no_hooks:
-        raise ScenarioError(
-            f"strategy: {rule_name} changes local training with client-side hooks, which a Flower ClientApp "
-            "does not run; use `fedsim run` instead"
-        )
-    if isinstance(rule, FedProx):
-        text = "add the proximal term in the ClientApp and use fedavg"
-        raise ScenarioError(
-            f"strategy: {rule_name} changes the clients' objective, which the ClientApp controls; {text}"
-        )
-    if rule.needs_steps:
-        raise ScenarioError(
-            f"strategy: {rule_name} needs the number of local steps, which a ClientApp does not report; "
-            "use `fedsim run`"
-        )
     if rule.weights == "examples" and (num_examples is None or len(num_examples) != num_clients):
         raise ScenarioError("strategy.weights: 'examples' requires num_examples, with one number for each client")
     examples = np.ones(num_clients, np.int64) if num_examples is None else np.array(num_examples, np.int64)
     reject_adaptive_selector(scenario.participation)
-    process = scenario.participation.process(EnvironmentInfo(seed, num_clients))
+    world = EnvironmentInfo(seed, num_clients, client_names=names)
+    process = scenario.participation.process(world)
     weights = compute_objective_weights(rule.weights, examples)
     is_bernoulli = is_independent_bernoulli(scenario.participation)
     population = Population(
         examples, weights, process.probabilities, seed=seed, has_independent_participation=is_bernoulli
     )
-    return ServerAppStrategy(
-        rule,
-        population,
-        process.cohort,
-        FedAvg(1.0, fraction_evaluate, 1, 1, 1),
-        checks_examples=num_examples is not None and len(examples) == num_clients,
-        samples_by_default=samples_by_default and bool(np.any(process.probabilities != 1)),
-        **_read_deployment_options(scenario, num_clients, **own),
+    evaluation = FedAvg(1.0, fraction_evaluate, 1, 1, 1)
+    settings["checks_examples"] = num_examples is not None and len(examples) == num_clients
+    settings["samples_by_default"] = samples_by_default and bool(np.any(process.probabilities != 1))
+    if not isinstance(rule, Gossip):
+        return ServerAppStrategy(rule, population, process.cohort, evaluation, **settings)
+    # With a hash, the graph is cached and its file is not read in every round.
+    world = replace(world, input_hash=scenario_hash(scenario))
+    return ServerAppGossip(
+        rule, population, process.cohort, evaluation, world=world, initial_models=initial_models, **settings
     )
+
+
+def _prepare_gossip(scenario: Scenario, initial_models: object, options: Mapping[str, Any]) -> Scenario:
+    """Check gossip's options, and return a scenario that says how the clients start."""
+    rule = scenario.strategy
+    if rule.asynchronous is not None:
+        raise ScenarioError("strategy.asynchronous: a ServerApp runs synchronous rounds; remove this option")
+    if rule.tracking:
+        raise ScenarioError("strategy.tracking: changes the local steps, which the ClientApp controls; turn it off")
+    if initial_models is not None and not callable(initial_models):
+        text = f"must be a function from a client's number to its ArrayRecord, got {type(initial_models).__name__}"
+        raise ScenarioError(f"initial_models: {text}")
+    start = "common" if initial_models is None else "independent"
+    if options.get("initialisation", start) != start:
+        advice = "pass initial_models" if initial_models is None else "remove initial_models"
+        text = f"is {rule.initialisation}, but the clients' first models are {start}; {advice}, or remove this option"
+        raise ScenarioError(f"strategy.initialisation: {text}")
+    return override(scenario, [("strategy.initialisation", start)])
+
+
+def _check_rule(rule: Any) -> None:
+    if not isinstance(rule, Rule):
+        raise ScenarioError(
+            f"strategy: {rule.name} cannot be used in your own ServerApp; "
+            "choose gossip, or one of fedsim's aggregation rules that train a single server model, such as fedavg"
+        )
+    if rule.get_correction() is not None or not rule.has_no_hooks:
+        raise ScenarioError(
+            f"strategy: {rule.name} changes local training with client-side hooks, which a Flower ClientApp "
+            "does not run; use `fedsim run` instead"
+        )
+    if isinstance(rule, FedProx):
+        text = "add the proximal term in the ClientApp and use fedavg"
+        raise ScenarioError(
+            f"strategy: {rule.name} changes the clients' objective, which the ClientApp controls; {text}"
+        )
+    if rule.needs_steps:
+        raise ScenarioError(
+            f"strategy: {rule.name} needs the number of local steps, which a ClientApp does not report; "
+            "use `fedsim run`"
+        )
+
+
+def _read_identities(identities: Sequence[str | int] | None, num_clients: int) -> list[str] | None:
+    names = None if identities is None else list(map(str, identities))
+    if names is not None and not len(names) == len(set(names)) == num_clients:
+        raise ScenarioError(f"identities: must list {num_clients} different values, one for each client; got {names}")
+    return names
 
 
 def _read_deployment_options(
@@ -169,9 +219,7 @@ def _read_deployment_options(
     min_available_nodes: int = 0,
     buffers: Sequence[str | int] | None = None,
 ) -> dict[str, Any]:
-    names = None if identities is None else list(map(str, identities))
-    if names is not None and not len(names) == len(set(names)) == num_clients:
-        raise ScenarioError(f"identities: must list {num_clients} different values, one for each client; got {names}")
+    names = _read_identities(identities, num_clients)
     if min_available_nodes not in range(num_clients + 1):
         raise ScenarioError(f"min_available_nodes: must be from 0 to {num_clients}, got {min_available_nodes!r}")
     if isinstance(buffers, str | int):
@@ -187,7 +235,7 @@ def _read_deployment_options(
 
 
 def _build_minimal_scenario(
-    name: str | Rule, num_clients: int, participation: Mapping[str, Any], seed: int, options: Mapping[str, Any]
+    name: str | Rule | Gossip, num_clients: int, participation: Mapping[str, Any], seed: int, options: Mapping[str, Any]
 ) -> Scenario:
     """Build a placeholder scenario in order to validate an aggregation rule and a client participation process."""
     return from_dict(
@@ -198,7 +246,7 @@ def _build_minimal_scenario(
             "data": {"dataset": "quadratic", "centers": [[0.0]] * num_clients},
             "model": {"name": "point", "init": [0.0]},
             "participation": dict(participation),
-            "strategy": name if isinstance(name, Rule) else {"name": name},
+            "strategy": name if isinstance(name, Rule | Gossip) else {"name": name},
         },
         [(f"strategy.{key}", value) for key, value in options.items()],
     )

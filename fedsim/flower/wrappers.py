@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 from flwr.serverapp.strategy import Strategy
@@ -40,10 +40,14 @@ class NoiseWrapper:
             everyone: Ids = np.arange(population.num_clients)
             reason = reason or self.explain_excess(rule, state, population, Cohort(round, everyone), has_buffers)
         if reason is not None:
-            raise ScenarioError(
-                f"strategy: the noise of {self.name} does not protect clients under this rule, because {reason}; "
-                "wrap fedavg with its default options, or add the noise on the clients with LocalDpMod"
-            )
+            self.refuse(reason)
+
+    def refuse(self, reason: str) -> NoReturn:
+        """Raise the error for a rule that the noise does not cover."""
+        raise ScenarioError(
+            f"strategy: the noise of {self.name} does not protect clients under this rule, because {reason}; "
+            "wrap fedavg with its default options, or add the noise on the clients with LocalDpMod"
+        )
 
     def explain_excess(
         self, rule: Rule, state: Any, population: Population, cohort: Cohort, has_buffers: bool

@@ -11,6 +11,7 @@ from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
+from safetensors import SafetensorError, safe_open
 
 from fedsim.core import Layout, ScenarioError, rng
 from fedsim.core.config.input_files import InputPath, resolve_path
@@ -18,6 +19,8 @@ from fedsim.core.contracts import Parameters
 
 InitScheme = Literal["glorot", "xavier", "torch", "module", "kaiming", "kaiming_hidden", "caffe_xavier"]
 """The names of the weight initialization schemes. `module` keeps the module's own seeded initialization."""
+PER_CLIENT = "clients/"
+"""In a weights file, the prefix of tensors whose first axis is the client."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,7 +29,8 @@ class WeightsFile:
 
     file: InputPath
     """A safetensors file with the module's `state_dict()`. The names may have the prefixes `module.` and `_orig_mod.`,
-    which DataParallel and torch.compile add."""
+    which DataParallel and torch.compile add. For gossip's independent models, `clients/NAME` holds the tensor NAME
+    of all clients, as in the record of a deployment."""
     content: bytes | None = field(default=None, compare=False, repr=False, metadata={"internal": True})
 
     def read(self, folder: str) -> WeightsFile:
@@ -35,6 +39,16 @@ class WeightsFile:
             return replace(self, content=resolve_path(self.file, folder).read_bytes())
         except OSError as error:
             raise ScenarioError(f"model.init.file: {self.file} cannot be read: {error.strerror}") from error
+
+
+def count_client_models(weights: WeightsFile, folder: str) -> int:
+    """Return the number of clients that have their own model in a weights file; 0 if it cannot be read."""
+    try:
+        with safe_open(resolve_path(weights.file, folder), "numpy") as file:
+            names = [name for name in list(file.keys()) if name.startswith(PER_CLIENT)]
+            return min((int(file.get_slice(name).get_shape()[0]) for name in names), default=0)
+    except (OSError, SafetensorError, IndexError):
+        return 0
 
 
 def draw_initial_parameters(

@@ -74,10 +74,19 @@ def test_flower_engine_resumes_with_stored_updates(
     assert_same(resumed, whole)
 
 
+@pytest.mark.ray
+@pytest.mark.full
+@pytest.mark.parametrize("options", [{"preset": "churn"}, {"preset": "corrected", "asynchronous": {"buffer": 2}}])
+def test_gossip_on_flower_engine_equals_serial(options: Any, tmp_path: Path) -> None:
+    scenario = SCENARIO | {"strategy": {"name": "gossip", **options}}
+    serial = fedsim.run(scenario | {"engine": {"kind": "serial", "nodes": 3}}, out=tmp_path / "serial").summary
+    assert_same(_run(scenario | {"engine": FLOWER | {"nodes": 3}}, tmp_path / "flower"), serial)
+
+
 @pytest.mark.parametrize(
     ("extra", "pattern"),
     [
-        ({"strategy": {"name": "gossip"}}, "engine.kind: "),
+        ({"strategy": {"name": "ifca"}}, "engine.kind: "),
         ({"probe": {"every": 1}}, "probe: "),
         ({"memory": {"tier": "disk"}}, "memory.tier: "),
     ],

@@ -64,7 +64,7 @@ class SuperLink:
         node = message.metadata.dst_node_id
         if node in self.dead or node not in self.nodes:
             return create_message_error_unavailable_res_message(message.metadata, "node_unavail")
-        config = {"partition-id": self.nodes[node], "num-partitions": 3, "site": "zyxw"[self.nodes[node]]}
+        config = {"partition-id": self.nodes[node], "num-partitions": 3, "site": "zyxwvu"[self.nodes[node]]}
         context = self.contexts.setdefault(node, Context(1, node, config, RecordDict(), self.run_config))
         try:
             reply = (self.train if node in self.without_mod else self.app)(message, context)

@@ -17,7 +17,13 @@ import fedsim
 from tests.cluster.test_deployment import WITH_LONG_HEARTBEAT
 from tests.flower.superlink import read_cohorts, read_column
 
-pytestmark = [pytest.mark.slow, pytest.mark.faults, pytest.mark.full, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.faults,
+    pytest.mark.full,
+    pytest.mark.needs("ps"),
+    pytest.mark.timeout(1800),
+]
 EXAMPLE = Path(__file__).parents[2] / "examples" / "flower_deployment"
 RULES = ["fedavg", "fedvarp", "fedstale", "fedau"]
 HANG_IN_ROUND_TWO = """
@@ -55,6 +61,36 @@ def run_all(grid, context):
         list(pool.map(run, {RULES}))
 """
 """The rules share the processes and the faults. A round begins when the test allows it."""
+GOSSIP_SERVER = """
+import os, pathlib, time
+import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord
+from flwr.serverapp import ServerApp
+import fedsim.flower
+
+app = ServerApp()
+
+def draw(client):
+    return ArrayRecord({"weight": Array(np.random.default_rng([client, os.getpid()]).standard_normal((1, 4), "f"))})
+
+@app.main()
+def main(grid, context):
+    folder = pathlib.Path(context.run_config["out"])
+    (folder / "pid").write_text(str(os.getpid()))
+
+    def wait(round, arrays):
+        (folder / f"merged-{round}").touch()
+        while not (folder / f"allow-{round}").exists():
+            time.sleep(0.2)
+
+    strategy = fedsim.flower.strategy(
+        "gossip", preset="churn", topology={"kind": "sampled", "degree": 2}, initial_models=draw,
+        num_clients=4, min_available_nodes=4, fraction_evaluate=0.0, out=folder / "deployed",
+    )
+    strategy.start(grid, draw(4), 4, 900, ConfigRecord({"lr": 0.05}), evaluate_fn=wait)
+    np.save(folder / "models.npy", [strategy.client_arrays(client)["weight"].numpy() for client in range(4)])
+"""
+"""A restarted server draws other initial models. A round is saved when the test allows it."""
 STALLING_CLIENT = """
 import pathlib, time
 import numpy as np
@@ -178,6 +214,38 @@ def test_late_node_killed_node_and_killed_server_replay_in_the_simulator(example
         assert read_cohorts(runs / rule) == [[0, 1], [0, 2], [0, 1, 2], [0, 1, 2]]
         assert read_column(runs / rule, "num_crashed") == [0, 1, 0, 0]
         assert_replay_gives_the_model(example, rule)
+
+
+def test_gossip_on_four_supernodes_survives_a_killed_node_and_a_killed_server(example, tmp_path):
+    script, runs = SimpleNamespace(**runpy.run_path(str(example / "deploy.py"))), example / "runs"
+    task = example / "app" / "regression" / "task.py"
+    task.write_text(task.read_text().replace("FEATURES = 3, 4", "FEATURES = 4, 4"))
+    app = shutil.copytree(example / "app", tmp_path / "app")
+    client = app / "regression" / "client_app.py"
+    client.write_text(client.read_text().replace("app = ClientApp(mods=[identity_mod()])", HANG_IN_ROUND_TWO))
+    (app / "regression" / "server_app.py").write_text(GOSSIP_SERVER)
+    with build_patient_federation(script, runs / "flower") as federation:
+        for round in (0, 1, 2, 4):
+            (runs / f"allow-{round}").touch()
+        federation.start_superlink()
+        run = federation.submit(app, {"out": str(runs)})
+        nodes = [federation.start_supernode(client) for client in range(4)]
+        script.wait_until((runs / "hanging").exists, run)
+        script.kill(nodes[1])
+        federation.start_supernode(1)
+        script.wait_until((runs / "merged-3").exists, run)
+        os.kill(int((runs / "pid").read_text()), signal.SIGKILL)
+        assert len(read_cohorts(runs / "deployed")) == 2
+        (runs / "allow-3").touch()
+        federation.submit(app, {"out": str(runs)}).wait()
+    assert read_cohorts(runs / "deployed") == [[0, 1, 2, 3], [0, 2, 3], [0, 1, 2, 3], [0, 1, 2, 3]]
+    assert read_column(runs / "deployed", "num_crashed") == [0, 1, 0, 0]
+    # The returning client pulls one model.
+    assert read_column(runs / "deployed", "messages_delivered") == [8, 6, 9, 8]
+    replay = fedsim.run(example / "scenario.yaml", out=example / "replay")
+    replayed = [replay.client_params(client)["weight"] for client in range(4)]
+    np.testing.assert_array_equal(np.load(runs / "models.npy"), replayed)
+    assert len(np.unique(replayed, axis=0)) == 4
 
 
 def test_example_script_records_a_deployment_that_replays(example):

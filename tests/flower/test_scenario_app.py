@@ -8,8 +8,8 @@ from flwr.app import Context, RecordDict
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.flower.app import create_apps
-from tests.flower.superlink import CENTERS, SuperLink, read_files
+from fedsim.flower.app import _create_training_host, create_apps
+from tests.flower.superlink import CENTERS, SuperLink, read_column, read_files
 
 SCENARIO = {
     "name": "deployed",
@@ -22,8 +22,8 @@ SCENARIO = {
 }
 
 
-def submit(folder, overrides="", after_round_two=None):
-    (folder / "s.yaml").write_text(json.dumps(SCENARIO))
+def submit(folder, overrides="", after_round_two=None, scenario=SCENARIO):
+    (folder / "s.yaml").write_text(json.dumps(scenario))
     grid = SuperLink({500: 0, 600: 1, 700: 2})
     grid.run_config = {"scenario": "s.yaml", "set": overrides, "out": str(folder / "run")}
     server, grid.app = create_apps(folder)
@@ -64,3 +64,42 @@ def test_waits_and_rollbacks_are_logged(tmp_path, logged, monkeypatch):
     submit(tmp_path, after_round_two=restart_node)
     assert logged("rollback")
     assert logged("waiting")
+
+
+GOSSIP = SCENARIO | {
+    "rounds": 4,
+    "data": {"dataset": "digits", "clients": 9},
+    "model": {"name": "mlp", "hidden": [4]},
+    "client": {"local_steps": 2, "momentum": 0.5},
+    "engine": {"kind": "serial", "nodes": 4},
+    "evaluate": {"every": 2},
+    "faults": {"crash": 0.1},
+    "on_client_error": "drop",
+}
+COMPRESSED = {"uplink": {"codec": "qsgd"}, "client": {"local_steps": 2}}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "sections"),
+    [
+        ({"preset": "churn"}, {}),
+        ({"preset": "corrected", "asynchronous": {"buffer": 2}}, {}),
+        pytest.param({"tracking": True, "consensus_lr": 0.2}, COMPRESSED, marks=pytest.mark.full),
+        pytest.param({"preset": "churn"}, {"personal": {"method": "fedper"}}, marks=pytest.mark.full),
+        pytest.param({}, {"participation": {"kind": "bernoulli", "probabilities": 0.05}}, marks=pytest.mark.full),
+    ],
+)
+def test_gossip_has_the_serial_bits_after_a_lost_node_and_a_second_submission(options, sections, tmp_path, logged):
+    def restart_node(grid):
+        grid.nodes = {500: 0, 42: 1, 700: 2}
+        # A SuperNode starts a process for each message.
+        _create_training_host.cache_clear()
+
+    scenario = GOSSIP | sections | {"strategy": {"name": "gossip", **options}}
+    serial = fedsim.run(scenario, rounds=6, out=tmp_path / "serial")
+    submit(tmp_path, after_round_two=restart_node, scenario=scenario)
+    assert logged("rollback")
+    assert submit(tmp_path, "rounds=6", scenario=scenario) == serial.summary["params_sha256"]
+    for name in ("test_loss", "node_loss_mean", "consensus_distance", "bytes_up"):
+        assert read_column(tmp_path / "run", name) == read_column(serial.folder, name)

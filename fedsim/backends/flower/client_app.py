@@ -12,12 +12,14 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from flwr.app import ConfigRecord, Context, Message, RecordDict
+from flwr.app import ConfigRecord, Context, Message, MessageType, RecordDict
 from flwr.clientapp import ClientApp
 
 from fedsim.backends import flower_arrays, flower_records
+from fedsim.backends.flower import publications
 from fedsim.backends.host import Host
 from fedsim.backends.host_checks import NativeLibraryError, describe_hardware, require_library
+from fedsim.clients.gossip.node import GossipNode
 from fedsim.clients.node import Node
 from fedsim.clients.queries import QUERIES, call_node
 from fedsim.core.config.input_files import HashedInputFile
@@ -27,7 +29,7 @@ NODE_RECORD = "node"
 TIMING_RECORD = "timing"
 PARTITION_QUERY = "where"
 NO_PARTITION = -1
-QUERY_METHODS = ("sum_stored_vectors", "read_stored_columns", "get_lane_size", "discard_round", *QUERIES)
+QUERY_METHODS = ("sum_stored_vectors", "read_stored_columns", "read_models", "get_lane_size", "discard_round", *QUERIES)
 """What the server may ask a node, besides checkpoints."""
 
 
@@ -52,7 +54,7 @@ class NodeClientApp(ClientApp):
     def __call__(self, message: Message, context: Context) -> Message:
         """Handle one message from the server and return the reply.
 
-        The message is a training task, a call of a node's method, or a request for this SuperNode's partition id.
+        The message is a task, a command, a call of a node's method, or a request for this SuperNode's partition id.
         """
         content = message.content
         if flower_records.ACTION_RECORD in content:
@@ -70,14 +72,13 @@ class NodeClientApp(ClientApp):
             host = host.without_library
         node = host.nodes[index]
         _load_client_state(node, context)
-        if flower_records.ACTION_RECORD in content:
+        if message.metadata.message_type == MessageType.QUERY:
             reply = _call_node_method(node, action, flower_records.decode_remote_call_values(content))
         else:
             began = perf_counter()
-            reply = host.handle(index, content)
+            reply = _run_task_or_command(host, index, content)
             reply[TIMING_RECORD] = ConfigRecord({"seconds": perf_counter() - began})
-        for key, part in node.store.list_named_parts():
-            context.state[key] = flower_arrays.build_array_record(**part.snapshot())
+        _save_client_state(node, context)
         return Message(reply, reply_to=message)
 
     def _describe_node(self, context: Context, library: str | None) -> dict[str, Any]:
@@ -95,7 +96,27 @@ class NodeClientApp(ClientApp):
         return description | {"files": files, "library": library}
 
 
+def _run_task_or_command(host: Host, node: int, content: RecordDict) -> RecordDict:
+    if not flower_records.is_node_command(content):
+        return host.handle(node, content)
+    (reply,), published = host.run_commands([(node, content)], [publications.detach_publications(content)])
+    return publications.attach_publications(reply, published)
+
+
+def _save_client_state(node: Node, context: Context) -> None:
+    for key, part in node.store.list_named_parts():
+        context.state[key] = flower_arrays.build_array_record(**part.snapshot())
+    if isinstance(node, GossipNode):
+        context.state[f"inbox-{node.index}"] = publications.encode_models(node.inbox)
+
+
 def _load_client_state(node: Node, context: Context) -> None:
+    if isinstance(node, GossipNode):
+        if f"inbox-{node.index}" not in context.state:
+            # The node's first message finds the initial models.
+            node.restore(None, 0)
+            return
+        node.inbox = publications.decode_models(context.state.array_records[f"inbox-{node.index}"])
     for key, part in node.store.list_named_parts():
         part.clear()
         if key in context.state:

@@ -19,8 +19,9 @@ from flwr.supercore.task_identity import TaskIdentity
 
 from fedsim.backends import flower_records
 from fedsim.backends.flower.client_app import NODE_RECORD, PARTITION_QUERY, TIMING_RECORD
+from fedsim.backends.flower.publications import attach_publications, detach_publications, select_publications
 from fedsim.backends.grid import HostLostError, NodeGrid, NoticeCallback
-from fedsim.backends.host import HostSettings
+from fedsim.backends.host import HostSettings, PublishedModels
 from fedsim.backends.host_checks import HardwareCheck, NativeLibraryError
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.errors import ClusterLostError, InputsChangedError
@@ -84,6 +85,7 @@ class FlowerGrid(NodeGrid):
         self._waiting: deque[_PendingNodeRequest] = deque()
         self._num_partitions = num_nodes
         self._flower_ids: dict[int, int] = {}
+        self._published: PublishedModels = {}
         self._seen: set[int] = set()
         self._wait_for_nodes()
 
@@ -164,8 +166,10 @@ class FlowerGrid(NodeGrid):
     def submit_messages(self, batch: dict[str, Message]) -> None:
         """Queue a batch of messages, and send those whose SuperNodes are idle."""
         for key, message in batch.items():
-            kind = message.metadata.message_type
-            self._waiting.append(_PendingNodeRequest(key, self.get_destination_node(message), message.content, kind))
+            node = self.get_destination_node(message)
+            content = attach_publications(message.content, select_publications(self._published, node, message.content))
+            self._waiting.append(_PendingNodeRequest(key, node, content, message.metadata.message_type))
+        self._published = {}
         self._send_queued_messages()
 
     def _send_queued_messages(self) -> None:
@@ -183,8 +187,10 @@ class FlowerGrid(NodeGrid):
                 self._waiting.append(request)
                 continue
             busy.add(part)
-            request.content[NODE_RECORD] = ConfigRecord({"index": request.node, **self._routing})
-            messages.append(Message(request.content, dst_node_id=self._flower_ids[part], message_type=request.kind))
+            # Several requests may share their content.
+            routing = ConfigRecord({"index": request.node, **self._routing})
+            content = RecordDict({**request.content, NODE_RECORD: routing})
+            messages.append(Message(content, dst_node_id=self._flower_ids[part], message_type=request.kind))
             sent.append(request)
         if messages:
             self._in_flight.update(zip(self.flower_grid.push_messages(messages), sent, strict=True))
@@ -197,6 +203,7 @@ class FlowerGrid(NodeGrid):
         requested, contents = set(message_ids), self._wait_for_replies()
         self.host_seconds = {}
         for node, content in contents.values():
+            self._published = {**self._published, **detach_publications(content)}
             if TIMING_RECORD in content:
                 self.host_seconds[f"node-{node}"] = float(str(content.config_records.pop(TIMING_RECORD)["seconds"]))
         return {key: content for key, (_, content) in contents.items() if key in requested}
@@ -251,7 +258,7 @@ class FlowerGrid(NodeGrid):
         self._flower_ids.pop(part, None)
         text = f"node {request.node} was lost: {reason}"
         if self.stateful:
-            raise HostLostError(f"{text}; its clients' stored updates were lost with it")
+            raise HostLostError(f"{text}; its clients' stored updates or models were lost with it")
         if request.attempts >= self.max_attempts:
             raise ClusterLostError(f"{text}; this happened {request.attempts} times, so check the SuperNode's log")
         self.notice(f"{text}; its work goes to the next SuperNode with partition-id {part}", kind="retry")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Mapping
 
 import torch
 from safetensors import SafetensorError
@@ -10,7 +10,7 @@ from safetensors.torch import load
 from torch import nn
 
 from fedsim.core import ScenarioError
-from fedsim.models.initialization import WeightsFile
+from fedsim.models.initialization import PER_CLIENT, WeightsFile
 
 
 def load_initial_weights(module: nn.Module, weights: WeightsFile) -> None:
@@ -21,12 +21,34 @@ def load_initial_weights(module: nn.Module, weights: WeightsFile) -> None:
     ScenarioError : the file is not in safetensors format, or its names or shapes differ from the module's. The error
         lists every difference.
     """
-    prefix = f"model.init.file: {weights.file}"
+    _load_tensors(
+        module, {name: value for name, value in _read(weights).items() if not name.startswith(PER_CLIENT)}, weights
+    )
+
+
+def load_client_weights(module: nn.Module, weights: WeightsFile, num_clients: int) -> Iterator[nn.Module]:
+    """Yield the module with each client's weights in turn, if the file has such weights."""
+    saved = {
+        name.removeprefix(PER_CLIENT): rows for name, rows in _read(weights).items() if name.startswith(PER_CLIENT)
+    }
+    for name, rows in saved.items():
+        if rows.shape[:1] != (num_clients,):
+            text = f"{PER_CLIENT}{name} of shape {tuple(rows.shape)}, but the data have {num_clients} clients"
+            raise ScenarioError(f"model.init.file: {weights.file} holds {text}; use as many clients as the file has")
+    for client in range(num_clients if saved else 0):
+        _load_tensors(module, {name: rows[client] for name, rows in saved.items()}, weights)
+        yield module
+
+
+def _read(weights: WeightsFile) -> dict[str, torch.Tensor]:
     assert weights.content is not None, "the main process reads the file before it builds the module"
     try:
-        saved = load(weights.content)
+        return load(weights.content)
     except SafetensorError as error:
-        raise ScenarioError(f"{prefix} is not a safetensors file: {error}") from error
+        raise ScenarioError(f"model.init.file: {weights.file} is not a safetensors file: {error}") from error
+
+
+def _load_tensors(module: nn.Module, saved: Mapping[str, torch.Tensor], weights: WeightsFile) -> None:
     wanted = module.state_dict(keep_vars=True)
     names = match_state_dict_names(saved, wanted)
     loaded = {names[name]: value for name, value in saved.items()}
@@ -41,7 +63,7 @@ def load_initial_weights(module: nn.Module, weights: WeightsFile) -> None:
         if name in wanted and value.shape != wanted[name].shape
     ]
     if lines:
-        raise ScenarioError("\n".join(f"{prefix} {line}" for line in lines))
+        raise ScenarioError("\n".join(f"model.init.file: {weights.file} {line}" for line in lines))
     with torch.no_grad():
         for name, value in loaded.items():
             if wanted[name].layout == torch.strided:

@@ -7,6 +7,7 @@ from typing import Any
 
 from fedsim.core import LocalTrainingConfig
 from fedsim.data.table import Table
+from fedsim.models.initialization import count_client_models
 from fedsim.participation import Participation
 from fedsim.scenario.checks.consistency import check_float32_range, run_section_validation_method
 from fedsim.scenario.checks.probe import iterate_nested_participation_configs
@@ -155,8 +156,8 @@ def check_augmentation(data: Any, client: LocalTrainingConfig) -> ProblemIterato
 
 
 @register_check("strategy.initialisation=independent")
-def reject_per_client_init_with_weight_file(model: Any, strategy: Any) -> ProblemIterator:
-    """Reject independently initialized client models if the initial weights are loaded from a file."""
-    if model.initial_weights_source is not None:
+def reject_per_client_init_with_weight_file(model: Any, strategy: Any, folder: str) -> ProblemIterator:
+    """Reject independently initialized client models if the file of initial weights has only one model."""
+    if model.initial_weights_source is not None and not count_client_models(model.initial_weights_source, folder):
         text = "independent models cannot all start from `model.init.file`; write initialisation: common"
         yield ("strategy", "initialisation"), text

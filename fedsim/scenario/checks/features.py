@@ -279,7 +279,6 @@ CLIENT_FEATURES = (
         "a Flower app (`client.app`)",
         lambda client: client.app is not None,
         APP,
-        needs=("server_model",),
         lacks={
             "gradients": "runs its own training loop",
             "step_counts": "chooses its own number of steps",
