@@ -46,6 +46,7 @@ from fedsim.core import (
 from fedsim.core.aggregation_requests import Vector
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.group_lengths import count_by_group
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.model_input_fields import find_input_fields
 from fedsim.core.parameter_roles import ParameterRoles
@@ -443,9 +444,7 @@ class Trainer:
 
     def predict_examples_per_client(self, clients: Ids) -> npt.NDArray[np.int64]:
         """Return the number of examples that each client will process in a round, to estimate its training time."""
-        if isinstance(self._data, QuadraticData):
-            return np.full(len(clients), self.work.local_steps or self.work.epochs or 1, np.int64)
-        return batches.count_processed_examples(self.work, self._counts[clients])
+        return count_by_group(batches.count_processed_examples, self.work, self._counts[clients], clients)
 
     def train_lanes(
         self,
