@@ -252,8 +252,8 @@ def test_missing_app_and_unsupported_options_are_rejected(tmp_path: Path) -> Non
     ):
         with pytest.raises(ScenarioError, match=rf"client.{key}: {text}"):
             from_dict({**base, "client": {"app": str(EXAMPLE / "app"), key: value}})
-    with pytest.raises(ScenarioError, match=r"client\.app: .*gossip"):
-        from_dict({**base, "client": {"app": str(EXAMPLE / "app")}, "strategy": {"name": "gossip"}})
+    with pytest.raises(ScenarioError, match=r"gossip .*client\.app"):
+        from_dict({**base, "client": {"app": str(EXAMPLE / "app")}, "strategy": {"name": "gossip", "tracking": True}})
 
 
 def test_app_receives_same_messages_as_from_flower_fedavg(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from tests.cluster.test_deployment import WITH_LONG_HEARTBEAT
+from tests.cluster.test_deployment import SCENARIO, WITH_LONG_HEARTBEAT
 from tests.flower.superlink import read_cohorts, read_column
 
 pytestmark = [
@@ -246,6 +246,22 @@ def test_gossip_on_four_supernodes_survives_a_killed_node_and_a_killed_server(ex
     replayed = [replay.client_params(client)["weight"] for client in range(4)]
     np.testing.assert_array_equal(np.load(runs / "models.npy"), replayed)
     assert len(np.unique(replayed, axis=0)) == 4
+
+
+def test_gossip_scenario_on_supernodes_gives_the_serial_results(tmp_path):
+    script, file = SimpleNamespace(**runpy.run_path(str(EXAMPLE / "deploy.py"))), tmp_path / "s.yaml"
+    returning = {"kind": "schedule", "cohorts": [[0], [0, 1]]}
+    file.write_text(
+        json.dumps(SCENARIO | {"strategy": {"name": "gossip", "preset": "churn"}, "participation": returning})
+    )
+    serial = fedsim.run(file, out=tmp_path / "serial").summary
+    with build_patient_federation(script, tmp_path / "flower") as federation:
+        federation.start_superlink()
+        federation.start_supernode(0)
+        federation.start_supernode(1)
+        federation.submit(EXAMPLE.parents[1], {"scenario": str(file), "out": str(tmp_path / "run")}).wait()
+    summary = json.loads((tmp_path / "run" / "summary.json").read_text())
+    assert (summary["params_sha256"], summary["final"]) == (serial["params_sha256"], serial["final"])
 
 
 def test_example_script_records_a_deployment_that_replays(example):
