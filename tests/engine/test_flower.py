@@ -86,7 +86,7 @@ def test_gossip_on_flower_engine_equals_serial(options: Any, tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("extra", "pattern"),
     [
-        ({"strategy": {"name": "ifca"}}, "engine.kind: "),
+        ({"strategy": {"name": "ifca", "clusters": 2}}, "engine.kind: "),
         ({"probe": {"every": 1}}, "probe: "),
         ({"memory": {"tier": "disk"}}, "memory.tier: "),
     ],

@@ -146,7 +146,7 @@ def test_invalid_options_and_unsupported_rules_are_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"strategy: fedprox "):
         fedsim.flower.strategy("fedprox", num_clients=3)  # type: ignore[attr-defined]
     with pytest.raises(ScenarioError, match=r"strategy: ifca .*server model"):
-        fedsim.flower.strategy("ifca", num_clients=3)  # type: ignore[attr-defined]
+        fedsim.flower.strategy("ifca", clusters=2, num_clients=3)  # type: ignore[attr-defined]
     with pytest.raises(ScenarioError, match=r"strategy: fednova .*steps"):
         fedsim.flower.strategy("fednova", num_clients=3)  # type: ignore[attr-defined]
     with pytest.raises(ScenarioError, match=r"strategy\.server_noise: "):
