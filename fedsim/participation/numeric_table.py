@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from decimal import Decimal
 from itertools import compress
 from pathlib import Path
@@ -34,6 +34,7 @@ class NumericTable:
     lines : the line of each row in the file.
     parse_problems : the problems of the rows that could not be read.
     labels : the text in the column `client` of each row, if the table has been matched with clients.
+    unread_labels : by line, that text in the rows that could not be read.
     """
 
     path: Path
@@ -41,6 +42,7 @@ class NumericTable:
     lines: Ids
     parse_problems: tuple[Problem, ...] = ()
     labels: tuple[str, ...] = ()
+    unread_labels: Mapping[int, str] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.lines)
@@ -90,7 +92,9 @@ def read_client_table(
         warn_about_reading(path, match.warning)
     columns = {name: values[known] for name, values in {**table.columns, "client": clients}.items()}
     labels = tuple(compress(table.labels, known))
-    return NumericTable(path, columns, table.lines[known], (*table.parse_problems, *unknown), labels)
+    return NumericTable(
+        path, columns, table.lines[known], (*table.parse_problems, *unknown), labels, table.unread_labels
+    )
 
 
 def find_client_rows(table: NumericTable, clients: Ids, world: EnvironmentInfo, problems: list[Problem]) -> Ids:
@@ -154,7 +158,9 @@ def read_table(
         raise_if_file_has_problems(path, problems)
     labels = tuple(cell.strip() for index in label_columns for cell in compress(cells.get_column(index), valid))
     columns = {name: values[valid] for name, values in columns.items()}
-    return NumericTable(path, columns, cells.lines[valid], tuple(problems), labels)
+    texts = (cell for index in label_columns for cell in compress(cells.get_column(index), ~valid))
+    unread = dict(zip(cells.lines[~valid].tolist(), texts, strict=False))
+    return NumericTable(path, columns, cells.lines[valid], tuple(problems), labels, unread)
 
 
 def _remove_percent_signs(cells: TableCells, index: int) -> list[int]:

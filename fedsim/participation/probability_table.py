@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from itertools import compress
 from pathlib import Path
 
 import numpy as np
 
 from fedsim.core import EnvironmentInfo
-from fedsim.core.client_names import ClientIds
+from fedsim.core.client_names import UNKNOWN, ClientIds
 from fedsim.core.contracts import Vector
 from fedsim.participation.membership import GroupEnvironment
 from fedsim.participation.numeric_table import find_client_rows, read_client_table
@@ -23,6 +25,10 @@ def read_probabilities(
         clients = world.members[clients]
         world = world.outer
     table = read_client_table(path, (column,), world, ids, decimal, client=client, percent=True)
+    # The clients of other groups need no value.
+    unread = world.client_names.find(list(table.unread_labels.values()), world.num_clients, ids).positions
+    spared = set(compress(table.unread_labels, ~np.isin(unread, np.append(clients, UNKNOWN))))
+    table = replace(table, parse_problems=tuple(one for one in table.parse_problems if one.line not in spared))
     values = table.columns[column]
     is_wrong = ((values <= 0) | (values > 1)) & np.isin(table.columns["client"], clients)
     problems = table.build_invalid_row_errors(is_wrong, column, lambda row: _explain_range(values[row]))

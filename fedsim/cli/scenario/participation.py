@@ -147,6 +147,8 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     cohorts = (step.cohort for step in iterate_steps())
     effective = predict_effective_weights(scenario.strategy, trial_population, cohorts, rates, params)
     numbers = statistics.arrival_statistics_to_dict(counts, population.weights, effective)
+    if scenario.groups and experiment.membership:
+        numbers["groups"] = statistics.summarize_groups(counts, scenario.groups, experiment.membership)
     title = escape_control_characters(f"{scenario.name}: {scenario.strategy.name}, buffered server")
 
     console = create_console()
@@ -166,7 +168,8 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     if scenario.attack is not None:
         buffers = [step.cohort.clients for step in iterate_steps()]
         numbers |= show_attack_odds(scenario, experiment.environment_info, steps, buffers)
-    _write_summary_json(folder, numbers, write_arrival_plots(folder, title, counts, population.weights, effective))
+    paths = write_arrival_plots(folder, title, counts, population.weights, effective, numbers.get("groups"))
+    _write_summary_json(folder, numbers, paths)
 
 
 def _write_summary_json(folder: Path, numbers: dict[str, Any], paths: list[Path]) -> None:

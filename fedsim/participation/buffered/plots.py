@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -31,7 +31,12 @@ MAX_SCATTER_POINTS = 5000
 
 
 def write_arrival_plots(
-    folder: Path, title: str, stats: UpdateArrivalStatistics, target: Vector, effective: Vector | None
+    folder: Path,
+    title: str,
+    stats: UpdateArrivalStatistics,
+    target: Vector,
+    effective: Vector | None,
+    groups: Mapping[str, Mapping[str, float]] | None = None,
 ) -> list[Path]:
     """Save the plots of an asynchronous schedule, separately and together as participation.png. Return the paths."""
     panels: dict[str, Callable[[Axes], None]] = {
@@ -40,7 +45,21 @@ def write_arrival_plots(
         "weights": partial(draw_aggregation_weight_by_speed, stats=stats, target=target, effective=effective),
     }
     layout = [["schedule", "schedule"], ["staleness", "weights"]]
+    if groups:
+        panels["groups"] = partial(draw_group_shares, groups=groups)
+        layout = [["schedule"] * 3, ["staleness", "weights", "groups"]]
     return save_plots_and_overview_grid(folder, title, panels, layout, height=8.4, height_ratios=[1.25, 1.0])
+
+
+def draw_group_shares(axes: Axes, groups: Mapping[str, Mapping[str, float]]) -> None:
+    """Draw each named group's share of the clients beside its share of the updates."""
+    positions = np.arange(len(groups))
+    sizes = np.array([group["clients"] for group in groups.values()])
+    axes.bar(positions - 0.2, sizes / sizes.sum(), 0.38, color="#BDBDBD", label="clients")
+    axes.bar(positions + 0.2, [group["update_share"] for group in groups.values()], 0.38, color=BLUE, label="updates")
+    axes.set(xticks=positions, xticklabels=list(groups), ylabel="share", ylim=(0, 1.15), title="Groups")
+    axes.legend(loc="upper right", ncols=2, borderaxespad=0.1)
+    add_horizontal_grid(axes)
 
 
 def draw_client_training_timeline(axes: Axes, stats: UpdateArrivalStatistics) -> None:

@@ -10,6 +10,7 @@ import numpy as np
 
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.buffered.arrival_schedule import ServerStep, list_client_ids_of_jobs
+from fedsim.participation.membership import Membership
 
 NUM_JOBS_TO_PLOT = 400
 """The timeline plot shows the first server steps, until they contain this many training jobs."""
@@ -93,11 +94,24 @@ def arrival_statistics_to_dict(
     }
 
 
+def summarize_groups(
+    stats: UpdateArrivalStatistics, names: Iterable[str], membership: Membership
+) -> dict[str, dict[str, float]]:
+    """Return each named group's number of clients, and its share of the aggregated updates."""
+    sizes = np.diff(membership.boundaries).tolist()
+    shares = membership.sum_by_group(stats.arrivals / max(1, stats.arrivals.sum())).tolist()
+    return {name: {"clients": sizes[k], "update_share": shares[k]} for k, name in enumerate(names)}
+
+
 def build_async_statistics_table(summary: dict[str, Any]) -> list[tuple[str, str]]:
     """Format the statistics of an asynchronous schedule as table rows of (quantity, value)."""
     rows = [
         ("simulated time (s)", f"{summary['virtual_s']:,.6g}"),
         ("client updates", f"{summary['client_updates']:,}"),
+        *(
+            (f"  of the group {name}", f"{100 * group['update_share']:.3g} %")
+            for name, group in summary.get("groups", {}).items()
+        ),
         ("dropped updates", f"{summary['dropped']:,}"),
         ("clients never seen", f"{summary['clients_never_seen']:,} of {summary['clients']:,}"),
     ]
