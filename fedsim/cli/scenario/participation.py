@@ -57,6 +57,7 @@ def participation(
     from fedsim.participation.schedules.report import schedule_statistics_to_dict
     from fedsim.participation.schedules.statistics import summarize_participation_process
     from fedsim.scenario import load, slugify
+    from fedsim.scenario.lost_values import warn_of_merged_values
     from fedsim.system.terminal import escape_control_characters
 
     if scenario == "fit":
@@ -75,6 +76,7 @@ def participation(
         _show_recorded_schedule(record, rounds, out)
         return
     loaded = load(scenario, set or [])
+    warn_of_merged_values(loaded)
     folder = Path("runs") / f"{slugify(loaded.name)}-participation" if out is None else out
     if loaded.buffered_server is not None:
         _show_async_arrival_schedule(loaded, rounds or loaded.rounds, folder)

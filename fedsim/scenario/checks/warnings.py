@@ -25,6 +25,7 @@ from fedsim.scenario.checks.no_participants import explain_why_no_client_update_
 from fedsim.scenario.checks.privacy_validity import list_uncovered_uses
 from fedsim.scenario.checks.strategy.privacy import explain_withheld_epsilon
 from fedsim.scenario.client_hooks import list_client_hooks
+from fedsim.scenario.lost_values import find_lost_values
 from fedsim.scenario.scenario import Scenario, Variant
 from fedsim.scenario.yaml_tree import find_yaml_node_at_path, find_yaml_node_or_ancestor
 from fedsim.strategies import get_catalog
@@ -249,6 +250,12 @@ def find_warnings(scenario: Scenario, *, single_run: bool = False) -> Iterator[P
     >>> list(find_warnings(scenario))
     []
     """
+    yield from find_lost_values(scenario, "run" if single_run else None)
+    yield from find_setting_warnings(scenario, single_run=single_run)
+
+
+def find_setting_warnings(scenario: Scenario, *, single_run: bool = False) -> Iterator[Problem]:
+    """Yield the warnings about the final values. A study reports the values that it loses by itself."""
     if scenario.origin is None:
         return
     empty_run = explain_missing_participants(scenario)
