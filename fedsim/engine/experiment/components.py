@@ -624,7 +624,14 @@ class Experiment:
             return "a LoRA model is not linear in its factors; use `probe`"
         params, population, cohort = self.prepare_trial_round()
         rule = renumber_options(self.rule, population)
-        step = plan_estimate(rule, params, population, scenario.effective_participation, cohort)
+        step = plan_estimate(
+            rule,
+            params,
+            population,
+            scenario.effective_participation,
+            cohort,
+            as_release_0_6=self.began_before_format(6),
+        )
         if isinstance(step, str) or not isinstance(scenario.effective_privacy, ClientSidePrivacy):
             return step
         return replace(step, assumption=f"{step.assumption}; the noise that clients add is part of their updates")
