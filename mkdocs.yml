@@ -48,6 +48,7 @@ nav:
   - limitations.md
   - compatibility.md
   - Run experiments:
+      - how-to/write-a-scenario.md
       - Client sampling: how-to/client-sampling.md
       - Client selection: how-to/client-selection.md
       - Datasets and non-IID data: how-to/non-iid-data.md
@@ -99,6 +100,7 @@ nav:
           - reference/configuration/task.md
           - reference/configuration/client.md
           - reference/configuration/participation.md
+          - reference/configuration/groups.md
           - reference/configuration/devices.md
           - reference/configuration/faults.md
           - reference/configuration/strategy.md

@@ -28,6 +28,7 @@ from fedsim.scenario.tree_walking import (
 from fedsim.scenario.yaml_tree import (
     ListNode,
     MappingEntry,
+    MappingNode,
     Node,
     find_yaml_node_at_path,
     python_value_to_yaml_node,
@@ -64,10 +65,9 @@ def find_lost_values(
     found = [(change, "") for change in origin.history.changes]
     unset = list(origin.history.unset_variables)
     if command in (None, "compare"):
-        settings = [(setting.name, setting.scenario) for setting in origin.settings] or [("", scenario)]
         # What every setting puts right is not lost.
-        found = [item for name, run in settings for item in _follow_setting(run, name, origin.history)]
-        for _, run in settings:
+        found = list(_follow_comparison(scenario))
+        for run in (scenario, *(setting.scenario for setting in origin.settings)):
             unset += _list_unset_variables(run)
     if command in (None, "sweep"):
         found += _follow_sweep(origin, unset)
@@ -97,12 +97,18 @@ def warn_of_merged_values(scenario: Scenario) -> None:
             log.warning("%s", replace(problem, message=f"warning: {problem.message}"))
 
 
-def list_expected_losses(scenario: Scenario) -> Iterator[Problem]:
-    """Yield a note for each option that went with its choice, such as `alpha` under `partition: iid`."""
-    for change in _get_origin(scenario).history.changes:
-        if change.expected and change.fate == "dropped":
-            note = _describe(change)
-            yield replace(note, message=f"note: {note.message}")
+def list_expected_losses(scenario: Scenario, *, replaced: bool = False) -> Iterator[Problem]:
+    """Yield a note for each option that goes with its choice, such as `alpha` under `partition: iid`.
+
+    With `replaced`, also yield one for each value of a file that is overridden, in the scenario or in its studies.
+    """
+    origin = _get_origin(scenario)
+    found = [(change, "") for change in origin.history.changes]
+    if replaced:
+        found += [*_follow_comparison(scenario), *_follow_sweep(origin, [])]
+    fates = ("dropped", "replaced") if replaced else ("dropped",)
+    for note in _summarize((item for item in found if item[0].fate in fates), expected=True):
+        yield replace(note, key=escape_control_characters(note.key), message=f"note: {note.message}")
 
 
 def _describe(change: Change, places: Sequence[str] = ()) -> Problem:
@@ -116,16 +122,16 @@ def _describe(change: Change, places: Sequence[str] = ()) -> Problem:
         "dropped": f"is dropped{where} by {cause}",
         "kept": f"was written for another choice, and is kept for {cause}; set it there to confirm or change it",
     }[change.fate]
-    if places and change.path[0] == "strategy" and places[0].startswith("entry"):
+    if not change.expected and change.path[0] == "strategy" and places and places[0].startswith("entry"):
         text += "; an entry that names its strategy inherits nothing from `strategy`, so set the option in the entry"
     return build_error_at_location(change.location, ".".join(change.path), f"{change.value} {text}")
 
 
-def _summarize(found: Iterable[tuple[Change, str]]) -> Iterator[Problem]:
+def _summarize(found: Iterable[tuple[Change, str]], *, expected: bool = False) -> Iterator[Problem]:
     """Yield one problem for each lost value, however many runs lose it."""
     groups: dict[tuple[Any, ...], tuple[Change, dict[str, None]]] = {}
     for change, place in found:
-        if not change.expected:
+        if change.expected == expected:
             groups.setdefault((change.path, change.value, change.location), (change, {}))[1][place] = None
     for change, places in groups.values():
         yield _describe(change, [] if "" in places else [*places])
@@ -136,31 +142,43 @@ def _get_origin(scenario: Scenario) -> ScenarioOrigin:
     return scenario.origin
 
 
-def _follow_setting(scenario: Scenario, name: str, common: History) -> _Found:
-    for change in _get_origin(scenario).history.changes:
-        yield change, "" if change in common.changes else f"setting {name!r}"
-    yield from _follow_entries(scenario)
+def _follow_comparison(scenario: Scenario) -> _Found:
+    origin = _get_origin(scenario)
+    for name, run in [(setting.name, setting.scenario) for setting in origin.settings] or [("", scenario)]:
+        for change in _get_origin(run).history.changes:
+            yield change, "" if change in origin.history.changes else f"setting {name!r}"
+        yield from _follow_entries(run)
 
 
 def _follow_entries(scenario: Scenario) -> _Found:
+    entries = list(_list_entries(scenario))
+
+    def is_set_by_an_entry(change: Change) -> bool:
+        nodes = (find_yaml_node_at_path(tree, change.path) for _, tree, _ in entries)
+        return any(node is not None and node.location is not change.location for node in nodes)
+
+    for name, _, history in entries:
+        for change in history.changes:
+            if change in _get_origin(scenario).history.changes:
+                continue
+            # A ready-made entry takes no options. And whoever repeats an option in one entry means it for that one.
+            if change.fate == "dropped" and (name in READY_MADE or is_set_by_an_entry(change)):
+                change = replace(change, expected=True)
+            yield change, f"entry {name!r}"
+
+
+def _list_entries(scenario: Scenario) -> Iterator[tuple[str, MappingNode, History]]:
     origin = _get_origin(scenario)
     listed = find_yaml_node_at_path(origin.tree, ["compare"])
     variants = {variant.position: variant for variant in origin.variants}
     rules = iter(scenario.compare or ())
     for position, node in enumerate(listed.items if isinstance(listed, ListNode) else ()):
         if position in variants:
-            name = variants[position].name
-            history = _get_origin(variants[position].scenario).history
+            own = _get_origin(variants[position].scenario)
+            yield variants[position].name, own.tree, own.history
         elif (rule := next(rules, None)) is not None:
-            name = rule.name
             tree = replace(origin.tree, entries={**origin.tree.entries, "strategy": MappingEntry(node.location, node)})
-            history = record_overrides(origin.history, origin.tree, tree, (), scenario.folder)
-        else:
-            continue
-        for change in history.changes:
-            # A ready-made entry takes no options, and is meant to do without the file's.
-            if change not in origin.history.changes and (name not in READY_MADE or change.fate == "overruled"):
-                yield change, f"entry {name!r}"
+            yield rule.name, tree, record_overrides(origin.history, origin.tree, tree, (), scenario.folder)
 
 
 def _list_unset_variables(scenario: Scenario) -> Iterator[Problem]:

@@ -46,7 +46,7 @@ def override_tree(tree: MappingNode, values: Sequence[tuple[str, Node]], report:
     merged: Node = tree
     for part in group_overrides_by_key_depth(values):
         overrides = build_tree_from_dotted_keys(part, merged, report)
-        for dotted, node in part:
+        for dotted, node in dict(part).items():
             get_type = partial(get_type_at_dotted_key, merged, report.folder)
             for key in find_keys_selecting_config_class(dotted, node, get_type):
                 merged = replace_at_path(merged, key.split("."), None)

@@ -11,6 +11,7 @@ import pytest
 
 import fedsim
 from fedsim.cli import main
+from fedsim.scenario import load
 from tests.docs.test_pages import ROOT, read_code_blocks
 
 TROUBLESHOOTING = ROOT / "docs" / "how-to" / "troubleshooting.md"
@@ -45,6 +46,7 @@ FURTHER_GUIDES = [
         "local-training",
         "non-iid-data",
         "personalization",
+        "write-a-scenario",
     )
 ]
 
@@ -74,6 +76,12 @@ def test_guide_commands_succeed(guide: str) -> None:
     if guide.endswith("privacy"):
         (rows,) = Path("runs").glob("*/rounds.csv")
         assert "dp_epsilon" in rows.read_text()
+
+
+def test_guide_builds_the_shipped_fleet():
+    for name, text in NAMED_FILE.findall((ROOT / "docs/how-to/write-a-scenario.md").read_text()):
+        Path(name).write_text(text)
+    assert load("fleet.yaml") == load(ROOT / "scenarios/fleet.yaml", [("folder", Path.cwd())])
 
 
 @pytest.mark.slow

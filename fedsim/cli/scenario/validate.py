@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 def validate(
     files: Annotated[list[str], typer.Argument(metavar="FILE...", help="Scenario files.", show_default=False)],
     overrides: SetOption = None,
-    show: Annotated[bool, typer.Option("--show", help="Print every resolved value with its origin.")] = False,
+    show: Annotated[
+        bool, typer.Option("--show", help="Print every resolved value with its origin, and what was overridden.")
+    ] = False,
 ) -> None:
     """Check scenario files and print one line per error. The exit code is 2 if there are errors.
 
@@ -48,7 +50,7 @@ def _print_findings(scenario: Scenario, *, show: bool) -> None:
 
     if show:
         typer.echo("\n".join(format_values(scenario)))
-    for note in list_expected_losses(scenario):
+    for note in list_expected_losses(scenario, replaced=show):
         typer.echo(str(note))
     for warning in find_warnings(scenario):
         typer.echo(str(warning), err=True)

@@ -19,7 +19,7 @@ VALUE_WIDTH = 24
 
 
 def format_values(scenario: Scenario) -> list[str]:
-    """Return a line for each value, with its dotted key, its origin, and the values that it replaced."""
+    """Return a line for each value, with its dotted key and its origin."""
     history = History() if scenario.origin is None else scenario.origin.history
     values = get_value_sources(scenario)
     listed = scenario.origin and find_yaml_node_at_path(scenario.origin.tree, ["compare"])
@@ -46,11 +46,6 @@ def _format_value(value: Any) -> str:
 def _format_origin(key: str, item: ValueWithSource, history: History) -> str:
     if item.location is None:
         return item.source
-    parts = [format_location(item.location) if item.location.column else item.source]
-    path = tuple(key.split("."))
-    if path in history.references:
-        parts.append(f"from {format_reference(history.references[path])}")
-    for change in reversed(history.changes):
-        if change.fate in ("replaced", "overruled") and path[: len(change.path)] == change.path:
-            parts.append(f"replaces {change.value} ({format_location(change.location)})")
-    return ", ".join(parts)
+    origin = format_location(item.location) if item.location.column else item.source
+    target = history.references.get(tuple(key.split(".")))
+    return origin if target is None else f"{origin}, from {format_reference(target)}"

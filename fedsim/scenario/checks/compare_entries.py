@@ -93,8 +93,9 @@ def expand_compare_entries(
     for position, node in enumerate(items):
         if isinstance(node, ScalarNode) and node.value in (*READY_MADE, *personal):
             node = MappingNode({"name": MappingEntry(node.location, node)}, node.location)
+        if _reject_command_line_spelling(node, position, report):
+            node = items[position] = ScalarNode(UnparsableYamlValue(), node.location)
         if not isinstance(node, MappingNode):
-            items[position] = _reject_command_line_spelling(node, position, report)
             continue
         # A plugin keeps its own option `label`, and an installed plugin keeps the name of a ready-made entry.
         options = _find_strategy_options(node, strategies, report.folder)
@@ -118,16 +119,17 @@ def expand_compare_entries(
     return MappingNode({**tree.entries, "compare": entry}, tree.location), labels
 
 
-def _reject_command_line_spelling(node: Node, position: int, report: ValidationContext) -> Node:
-    """Report an entry such as `fedstale:beta=0.3`, which would be taken for a plugin, and keep it from validation."""
-    text = yaml_node_to_python_value(node)
+def _reject_command_line_spelling(node: Node, position: int, report: ValidationContext) -> bool:
+    """Report an entry such as `fedstale:beta=0.3`, which would be taken for a plugin. Return whether it is one."""
+    is_name_alone = isinstance(node, MappingNode) and node.entries.keys() == {"name"}
+    text = yaml_node_to_python_value(node)["name"] if is_name_alone else None
     name, *options = re.split(r":([\w.]+)=", text) if isinstance(text, str) else [""]
     if not options:
-        return node
+        return False
     keys = "".join(f", {key}: {value}" for key, value in zip(options[::2], options[1::2], strict=True))
     message = f"{format_value(text)} is the spelling of --strategies; here, write {{name: {name}{keys}}}"
     report.add_problem(node.location, ("compare", str(position)), message)
-    return ScalarNode(UnparsableYamlValue(), node.location)
+    return True
 
 
 def _expand_personal_entry(
