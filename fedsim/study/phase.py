@@ -40,6 +40,7 @@ from fedsim.server.probe import build_strategy_labels
 from fedsim.store.schema import StoreError
 from fedsim.store.sink import write_spool_file_to_database
 from fedsim.strategies.fedavg import FedAvg
+from fedsim.study.compared_methods import name_rules
 from fedsim.study.phase_diagram_axes import restore_fractional_axis_values
 from fedsim.study.run_execution import (
     JobsByIndex,
@@ -167,7 +168,19 @@ def phase(
                 PhaseDiagramCell(column, row, x.values[column], y.values[row], errors, updates or setting.rounds)
             )
         failed = _select_failed_runs(results)
-        phase_map = PhaseMap(scenario.name, folder, x, y, tuple(rules), tuple(seeds), updates, tuple(cells), (), failed)
+        phase_map = PhaseMap(
+            scenario.name,
+            folder,
+            x,
+            y,
+            tuple(rules),
+            tuple(seeds),
+            updates,
+            tuple(cells),
+            (),
+            failed,
+            paper_names=name_rules(scenario, rules),
+        )
         write_phase_diagram_files(phase_map)  # Save the map now, in case the border trials are interrupted.
         pairs = _select_evenly_spaced_items(find_cells_where_winner_changes(cells), trials)
         if pairs:

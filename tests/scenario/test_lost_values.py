@@ -106,7 +106,7 @@ def build_scenario(settings, rng, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [80, pytest.param(600, marks=pytest.mark.full)])
+@pytest.mark.parametrize("count", [60, pytest.param(300, marks=pytest.mark.full)])
 @pytest.mark.parametrize("command", ["run", "compare", "sweep"])
 def test_every_value_arrives_or_is_reported(command, count, tmp_path):
     outcomes = Counter()

@@ -40,8 +40,9 @@ def print_run_outcome(label: str, outcome: RunResult, *, on_validation: bool = F
 
 WARNING_DEPENDENCIES = {
     "memory": {"strategy", "uplink", "probe"},
-    "devices": {"client", "data"},
-    "participation": {"data", "rounds"},
+    "client": {"groups"},
+    "devices": {"client", "data", "groups"},
+    "participation": {"data", "rounds", "groups"},
     "probe": {"rounds"},
     "stop": {"rounds", "evaluate"},
 }
@@ -54,10 +55,10 @@ def print_scenario_warnings(scenario: Scenario, axes: Iterable[str] = ()) -> Non
     `axes` are the scenario keys that the study varies, such as `client.lr`. Warnings about the sections that contain
     these keys are skipped, because each run will change those sections.
     """
-    from fedsim.scenario import find_warnings
+    from fedsim.scenario.checks.warnings import find_setting_warnings
 
     changed = {key.partition(".")[0] for key in axes}
-    for warning in find_warnings(scenario):
+    for warning in find_setting_warnings(scenario):
         section = warning.key.partition(".")[0]
         if not changed & {section, *WARNING_DEPENDENCIES.get(section, ())}:
             typer.echo(str(warning), err=True)
