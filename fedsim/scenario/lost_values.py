@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import islice, product
 from typing import Any, Literal
 
-from fedsim.core import Problem
+from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.key_aliases import ALIASES
 from fedsim.scenario.changes import format_node, is_overridden, record_overrides
 from fedsim.scenario.checks.compare_entries import remove_scenario_sections
+from fedsim.scenario.checks.idle_settings import find_replaced_by_groups
 from fedsim.scenario.error_messages import escape_control_characters
 from fedsim.scenario.history import Change, History
-from fedsim.scenario.loading import MAX_RUNS
+from fedsim.scenario.loading import MAX_RUNS, expand_sweep
 from fedsim.scenario.path_variables import (
     expand_paths,
 )
@@ -31,6 +33,7 @@ from fedsim.scenario.yaml_tree import (
     MappingNode,
     Node,
     find_yaml_node_at_path,
+    find_yaml_node_or_ancestor,
     python_value_to_yaml_node,
     yaml_node_to_python_value,
 )
@@ -74,6 +77,7 @@ def find_lost_values(
     if command == "phase":
         found += _follow_entries(scenario)
     problems = [*unset, *_summarize(found), *_find_varied_overrides(scenario, command, axes)]
+    problems += _find_axes_replaced_by_groups(scenario, command)
     problems += _find_ignored_sections(scenario, command)
     return [
         replace(p, key=escape_control_characters(p.key), message=escape_control_characters(f"warning: {p.message}"))
@@ -221,6 +225,23 @@ def _find_varied_overrides(
             cause = "the axis" if command == "phase" else "tuning"
             text = f"{format_node(node)} has no effect where {cause} replaces it with the values {tried}"
             yield build_error_at_location(node.location, key, text)
+
+
+def _find_axes_replaced_by_groups(scenario: Scenario, command: Command | None) -> Iterator[Problem]:
+    """Yield the values of `across` and `sweep` for a top-level key that every group of clients sets itself."""
+    origin = _get_origin(scenario)
+    runs = [setting.scenario for setting in origin.settings] if command in (None, "compare") else []
+    if command in (None, "sweep") and scenario.groups and scenario.sweep:
+        with suppress(ScenarioError):  # The sweep reports its errors.
+            runs += expand_sweep(scenario)
+    for run in runs:
+        varied = _get_origin(run).history.overridden - origin.history.overridden
+        for path, text in find_replaced_by_groups(run):
+            section = path[:-1] if path[-1] == "kind" else path
+            for key in sorted(varied):
+                if is_overridden(key, [section]) and not {"select", "modulate"} & {*key}:
+                    node = find_yaml_node_or_ancestor(_get_origin(run).tree, key)
+                    yield build_error_at_location(node.location, ".".join(key), f"{format_node(node)} {text}")
 
 
 def _find_ignored_sections(scenario: Scenario, command: Command | None) -> Iterator[Problem]:

@@ -59,6 +59,11 @@ def test_validate_leads_to_the_remedy(call, lines, hint):
     assert hint in text
 
 
+def test_validate_checks_tuning_without_the_data(call, monkeypatch):
+    monkeypatch.delattr("fedsim.scenario.Scenario.load_data")
+    call("validate", "tune: {budget: 8, metric: test_loss}")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "lines", "options", "key"),

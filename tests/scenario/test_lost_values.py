@@ -200,6 +200,14 @@ def test_other_commands_say_that_they_ignore_a_comparison(section):
         assert [warning.key for warning in warnings] == [*section]
 
 
+@pytest.mark.parametrize(("section", "command"), [("across", "compare"), ("sweep", "sweep")])
+def test_axis_that_every_group_replaces_is_reported(section, command):
+    groups = {"a": {"size": 2, "client": {"local_steps": 2}}, "b": {"client": {"local_steps": 3}}}
+    scenario = from_dict(BASE | {"groups": groups, section: {"client.local_steps": [7]}})
+    assert [warning.key for warning in find_lost_values(scenario, command)] == ["client.local_steps"]
+    assert not find_lost_values(override(scenario, ["groups.b.client=null"]), command)
+
+
 def test_set_reaches_keys_that_contain_dots():
     study = {"tune": {"grid": {"client.lr": [0.01]}}, "compare": ["fedstale", {"name": "a", "client.momentum": 0.1}]}
     options = [

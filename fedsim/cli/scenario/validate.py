@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -63,6 +64,8 @@ def _check_tuning(scenario: Scenario) -> None:
     from fedsim.study.compare import plan_comparison
     from fedsim.study.search.tuning_options import read_tuning_request
 
+    # Only the model and the data show whether a known metric is reported.
+    scenario = replace(scenario, tune=replace(scenario.tune, metric=None))
     plan_comparison(scenario, (scenario.seed,), None, None, read_tuning_request(scenario))
 
 
