@@ -74,6 +74,7 @@ def test_shared_base_does_not_undo_a_change():
     assert (scenario.rounds, scenario.seed) == (20, 3)
 
 
+@pytest.mark.slow
 def test_chain_may_be_deeper_than_the_call_stack():
     write("0.yaml", BASE)
     for number in range(1, 1100):
