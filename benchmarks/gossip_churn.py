@@ -1,13 +1,11 @@
-"""Measure gossip for clients that come and go.
+"""Measure the speed of gossip for clients that come and go.
 
-python -m benchmarks.gossip_churn accuracy FOLDER   accuracy and traffic of scenarios/gossip/churn.yaml, five seeds
-python -m benchmarks.gossip_churn scale             a round with 100 participants among 1,000 and 10,000 clients
-python -m benchmarks.gossip_churn gossipy           a round beside gossipy; needs `pip install --no-deps gossipy-dfl`
+python -m benchmarks.gossip_churn scale     a round with 100 participants among 1,000 and 10,000 clients
+python -m benchmarks.gossip_churn gossipy   a round beside gossipy; needs `pip install --no-deps gossipy-dfl`
 """
 
 from __future__ import annotations
 
-import subprocess
 import sys
 import tempfile
 from importlib import import_module
@@ -22,8 +20,7 @@ import torch
 import fedsim
 from benchmarks.report import circumstances
 
-SCENARIO = Path(__file__).parents[1] / "scenarios/gossip/churn.yaml"
-ROUNDS = 25
+ROUNDS = 15
 WORKLOAD = {
     "name": "gossip",
     "rounds": ROUNDS,
@@ -32,18 +29,6 @@ WORKLOAD = {
     "evaluate": {"every": ROUNDS},
     "engine": {"kind": "serial"},
 }
-
-
-def report_accuracy(folder: str) -> None:
-    """Run or continue the comparison, and print the means over its seeds."""
-    command = ["compare", str(SCENARIO), "--seeds", "5", "--parallel", "1", "--out", folder]
-    subprocess.run([sys.executable, "-m", "fedsim", *command], check=True)
-    frame = fedsim.load(folder).query("round > 0")
-    runs = frame.pivot_table("value", ["label", "seed"], "metric", observed=True)
-    # A gossip message is both sent and received.
-    runs["MB a round"] = runs["bytes_exchanged"].fillna(runs["bytes_up"] + runs["bytes_down"]) / 1e6
-    columns = ["test_accuracy", "node_accuracy_mean", "isolated_fraction", "MB a round"]
-    print(runs[columns].groupby("label", observed=True).agg(["mean", "std"]).round(3).to_string())
 
 
 class RoundTimer:
@@ -125,8 +110,6 @@ def report_beside_gossipy() -> None:
 
 if __name__ == "__main__":
     match sys.argv[1:]:
-        case ["accuracy", out]:
-            report_accuracy(out)
         case ["scale"]:
             report_scaling()
         case ["gossipy"]:
