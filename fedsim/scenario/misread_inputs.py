@@ -1,4 +1,4 @@
-"""Find out whether a stored run of release 0.5 or earlier read an input file otherwise than a new run does."""
+"""Find out whether a stored run of an earlier release read an input file otherwise than a new run does."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from fedsim.data.images.image_folder import ImageFolder
 from fedsim.data.npz import Npz
 from fedsim.data.partitions.indices import find_indices
 from fedsim.data.plugin import CustomData
+from fedsim.graphs.topology import EdgeList
 from fedsim.participation.devices import build_process_and_clock
 from fedsim.scenario.checks.consistency import list_client_files
 from fedsim.scenario.scenario import Scenario
@@ -28,6 +29,13 @@ def misread_client_files(scenario: Scenario) -> bool:
     """Return whether a matrix, a trace, a device file or a graph went to other clients or rounds."""
     sections = scenario.participation, scenario.devices, scenario.strategy
     return bool(list_client_files(sections, scenario.folder)) and _reads_differently(scenario, _read_client_files)
+
+
+def misread_directed_edges(scenario: Scenario) -> bool:
+    """Return whether gossip used edges both ways that its file marks as directed."""
+    rule = scenario.strategy
+    has_file = isinstance(rule, Gossip) and isinstance(rule.topology, EdgeList) and rule.topology.path is not None
+    return has_file and _reads_differently(scenario, _read_client_files, since_format=6)
 
 
 def misread_split_file(scenario: Scenario) -> bool:
@@ -57,7 +65,7 @@ def left_maps_in_place(scenario: Scenario) -> bool:
         return False
 
 
-def _reads_differently(scenario: Scenario, read: Callable[[Scenario], list[Any]]) -> bool:
+def _reads_differently(scenario: Scenario, read: Callable[[Scenario], list[Any]], since_format: int = 5) -> bool:
     def read_as_in(first_format: int) -> list[Any] | None:
         try:
             with loading_saved_scenario(first_format=first_format), trying_reading():
@@ -65,11 +73,11 @@ def _reads_differently(scenario: Scenario, read: Callable[[Scenario], list[Any]]
         except ScenarioError:
             return None
 
-    old = read_as_in(4)
+    old = read_as_in(since_format - 1)
     # If the old reading fails, no stored run has these files.
     if old is None:
         return False
-    new = read_as_in(5)
+    new = read_as_in(since_format)
     return new is None or not all(map(np.array_equal, old, new))
 
 
