@@ -19,7 +19,7 @@ def test_notebook_cells_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
         if cell["cell_type"] == "code":
             exec("".join(cell["source"]), variables)
     assert "test accuracy" in variables["run"]._repr_html_()
-    assert "fedstale" in variables["comparison"]._repr_html_()
+    assert "FedStale" in variables["comparison"]._repr_html_()
 
 
 @pytest.mark.slow
@@ -35,5 +35,5 @@ def test_jupyter_displays_the_tables_and_figures(tmp_path: Path) -> None:
     displays = [output.data for cell in notebook.cells for output in cell.get("outputs", ()) if "data" in output]
     tables = [data["text/html"] for data in displays if "text/html" in data]
     assert any("test accuracy" in html and "completed" in html for html in tables)
-    assert any("fedstale" in html and "2 seeds" in html for html in tables)
+    assert any("FedStale" in html and "2 seeds" in html for html in tables)
     assert sum("image/png" in data for data in displays) == 2

@@ -193,7 +193,7 @@ def test_results_are_written_as_csv_json_png_and_offline_html(noisy: Comparison)
 
 def test_paper_tables_and_figure_are_written(noisy: Comparison) -> None:
     header, *rows = (noisy.folder / "table.md").read_text().splitlines()[:6]
-    assert [row.split("|")[1].strip().replace("\\", "") for row in rows[1:]] == noisy.labels
+    assert [row.split("|")[1].strip().replace("\\", "") for row in rows[1:]] == [*noisy.paper_names.values()]
     assert header.count("|") == rows[1].count("|")
     assert r"\toprule" in (noisy.folder / "table.tex").read_text()
     table = pd.read_csv(noisy.folder / "table.csv", index_col="strategy")

@@ -123,7 +123,7 @@ def test_comparison_has_progress_output_repr_html_and_plot(tmp_path: Path, capsy
     assert "\n" not in repr(found)
     html = found._repr_html_()
     assert "<b>toy &lt;b&gt;</b>" in html
-    assert "difference to fedavg" in html
+    assert "difference to FedAvg" in html
     assert "<script" not in html
     figure = found.plot()
     assert any(axes.collections for axes in figure.axes), "curves have bands"

@@ -14,6 +14,8 @@ from fedsim.system.terminal import escape_control_characters
 if TYPE_CHECKING:
     import pandas as pd
 
+LONG_NAME = 22
+
 
 def render_text(table: Table, width: int | None = None) -> str:
     """Return a table with aligned columns, and its bold means in square brackets. Text wraps to fit a `width`."""
@@ -23,11 +25,13 @@ def render_text(table: Table, width: int | None = None) -> str:
         max(len(text) for text in (*heading.split(), *cells, "")) for heading, *cells in zip(header, *body, strict=True)
     ]
     while width and sum(widths) + 2 * len(widths) > width and max(widths) > 1:
-        # Headings wrap first, and then names, so that a number stays on its line.
-        widths[max(range(len(widths)), key=lambda k: (widths[k] > needed[k], widths[k] * (1.5 if k == 0 else 1)))] -= 1
+        # Long names wrap first, and then headings, so that a number stays on its line.
+        urgency = [(own > needed[k], own * (1.5 if k == 0 else 1)) for k, own in enumerate(widths)]
+        widths[0 if widths[0] > LONG_NAME else urgency.index(max(urgency))] -= 1
     lines = wrap_line(table.title, width)
     for row in (header, *body):
-        for parts in zip_longest(*map(wrap_line, row, widths), fillvalue=""):
+        name = wrap_line(row[0], widths[0], "  " * (widths[0] > 10))
+        for parts in zip_longest(name, *map(wrap_line, row[1:], widths[1:]), fillvalue=""):
             cells = (f"  {part:{'<' if k < table.stub else '>'}{widths[k]}}" for k, part in enumerate(parts))
             lines.append("".join(cells).rstrip())
     for note in table.notes:
