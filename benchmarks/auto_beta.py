@@ -18,7 +18,7 @@ import numpy as np
 
 import fedsim
 from fedsim.analysis.comparison import Comparison
-from fedsim.analysis.paired_statistics import compute_t_confidence_interval
+from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 
 CARDS = [f"{paper}-{data}" for paper in ("fedau", "fedvarp", "fedstale") for data in ("digits", "synthetic")]
 FIXED = ("0", "0.2", "0.5", "0.8", "1")

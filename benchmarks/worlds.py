@@ -18,7 +18,7 @@ import numpy as np
 
 import fedsim
 from fedsim.analysis.comparison import Comparison
-from fedsim.analysis.paired_statistics import compute_t_confidence_interval
+from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 
 RULES = ("fedavg", "fedau", "fedstale", "fedvarp", "mifa")
 CORRECTIONS: dict[str, dict[str, Any] | None] = {

@@ -8,7 +8,7 @@ from math import nan
 from pathlib import Path
 from typing import Any
 
-from fedsim.analysis.paired_statistics import Paired
+from fedsim.analysis.results.paired_statistics import Paired
 
 TASKS = {"rare-clients": "CIFAR-10", "rare-clients-fashion": "Fashion-MNIST"}
 SERIES = {"rare-clients-length": "", "rare-clients-availability": ""}

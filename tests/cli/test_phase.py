@@ -11,8 +11,8 @@ import pytest
 
 import fedsim
 from fedsim.analysis.phase.cells import PhaseDiagramCell, UpdateBiasAndVariance, find_cells_where_winner_changes
+from fedsim.analysis.phase.files import render_phase_map
 from fedsim.analysis.phase.map import PhaseMap
-from fedsim.analysis.phase.picture import render_phase_map
 from fedsim.cli import main
 from fedsim.scenario import from_dict
 from fedsim.study.phase import build_full_participation_scenario

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from fedsim.analysis.client_graph import read_client_graph
 from fedsim.analysis.report import build_report
+from fedsim.analysis.results.vectors import read_client_graph
 from fedsim.store.database import Store
 from tests.gossip.test_pipeline import DIGITS
 from tests.gossip.test_specification import QUADRATIC

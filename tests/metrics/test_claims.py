@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from fedsim.analysis.cards.claims import check_paper_claim, check_rounds_to_target_claim
-from fedsim.analysis.paired_statistics import RoundsToTarget
+from fedsim.analysis.results.paired_statistics import RoundsToTarget
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim
 
 BASE = [0.50, 0.60, 0.70]

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from scipy.stats import fisher_exact
 
-from fedsim.analysis.confidence_bands import compute_confidence_band
-from fedsim.analysis.paired_statistics import (
+from fedsim.analysis.results.confidence_bands import compute_confidence_band
+from fedsim.analysis.results.paired_statistics import (
     PairedDifference,
     RoundsToTarget,
     adjust_p_values_by_holm,

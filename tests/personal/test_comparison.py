@@ -9,8 +9,8 @@ import pytest
 
 import fedsim
 from fedsim.analysis.frames import open_database_for_reading
-from fedsim.analysis.per_client import CLIENT_SCORE_PLOTS, build_client_score_plot_data
 from fedsim.analysis.report import build_report
+from fedsim.analysis.views.clients import CLIENT_SCORE_PLOTS, build_client_score_plot_data
 from fedsim.cli import main
 from fedsim.metrics.client_scores import ClientScores
 from fedsim.metrics.registry import get_display_name

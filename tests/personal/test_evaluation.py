@@ -10,7 +10,7 @@ import torch
 import fedsim
 import fedsim.strategies
 from fedsim.analysis.frames import open_database_for_reading
-from fedsim.analysis.per_client import read_client_scores
+from fedsim.analysis.results.vectors import read_client_scores
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.memory_capacity import estimate_client_state_size

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import httpx
 import pytest
 
-from fedsim.analysis.run_grouping import flatten_yaml
+from fedsim.analysis.results.run_grouping import flatten_yaml
 from fedsim.service import connection_limits
 from fedsim.service.json_limits import MAX_EVENTS, JsonTokenCounter
 from fedsim.store.database import Store

@@ -7,7 +7,7 @@ import torch
 
 import fedsim
 from fedsim.analysis.cards.claims import check_claim_against_round_count
-from fedsim.analysis.paired_statistics import RoundsToTarget
+from fedsim.analysis.results.paired_statistics import RoundsToTarget
 from fedsim.core import ScenarioError
 from fedsim.models.lenet import LeNet
 from fedsim.scenario.paper_claim import Claim

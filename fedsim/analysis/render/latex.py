@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
-from textwrap import wrap
+from textwrap import fill
 
 from fedsim.analysis.views.table import CellText, Table
 
@@ -82,7 +82,8 @@ def _join(cells: Iterable[str]) -> str:
 
 
 def _format_heading(text: str) -> str:
-    lines = [escape_latex(line) for line in wrap(text, TITLE_WRAP_LENGTH, break_long_words=False)]
+    wrapped = fill(text, TITLE_WRAP_LENGTH, break_long_words=False)
+    lines = [escape_latex(line) for line in re.sub(r"\n(?=[↑↓])", " ", wrapped).splitlines()]
     return r"\shortstack{" + r"\\".join(lines) + "}" if len(lines) > 1 else escape_latex(text)
 
 

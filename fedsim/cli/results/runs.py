@@ -39,7 +39,7 @@ def runs(
     from rich.text import Text
 
     from fedsim.analysis.frames import open_database_for_reading
-    from fedsim.analysis.run_grouping import find_distinguishing_settings
+    from fedsim.analysis.results.run_grouping import find_distinguishing_settings
     from fedsim.metrics.registry import get_display_name
     from fedsim.store.queries import read_run_list_change_marker
     from fedsim.store.search import RunFilter, find_runs
