@@ -260,7 +260,8 @@ def _format_sections(key: str, top: Node, definitions: Node, documented: dict[st
     `documented` maps each schema definition that already has a heading to its top-level key and a link. The function
     adds to it, and only links to definitions that another page documents.
     """
-    queue = deque((key, name) for name in _find_references(top))
+    is_named = any(isinstance(choice.get("additionalProperties"), dict) for choice in top.get("anyOf", ()))
+    queue = deque((f"{key}.NAME" if is_named else key, name) for name in _find_references(top))
     choices: dict[str, list[Node]] = {}
     elsewhere: dict[str, str] = {}
     while queue:
