@@ -1,6 +1,6 @@
 """What named groups cost: a million clients in three groups, against `participation: {kind: groups}`.
 
-    python -m benchmarks.groups [--turns 7]
+    python -m benchmarks.groups [--turns 5]
 
 The forms take turns of one serial run. Each figure is the CPU time of a whole run, with its setup. The last form
 also gives one group its own `local_steps`, of the same number, so that all forms do the same training.
@@ -47,7 +47,7 @@ def time_run(sections: dict[str, Any]) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--turns", type=int, default=7)
+    parser.add_argument("--turns", type=int, default=5)
     count = parser.parse_args().turns
     time_run({"rounds": 1, **FORMS["named"]})
     turns = [{name: time_run(form) for name, form in FORMS.items()} for _ in range(count)]

@@ -8,7 +8,7 @@ rounds: 60
 data:
   dataset: digits
   clients: 50
-  partition: {kind: dirichlet, alpha: 0.3}
+  partition: {kind: dirichlet, alpha: 0.5}
 validation: 0.2                              # each client keeps examples to be scored on
 
 model: {name: mlp, hidden: [64]}

@@ -37,7 +37,7 @@ TUNED_KERNELS = ("convolution", "tuned_sequential")
 
 @dataclass(frozen=True, eq=False)
 class GroupLengths:
-    """The group (N,) of each client, and each group's local (epochs, steps). (None, None) keeps those of `client`."""
+    """Client i trains for the (epochs, steps) in `lengths[labels[i]]`. (None, None) keeps those of `client`."""
 
     labels: Counts
     lengths: tuple[tuple[int | None, int | None], ...]

@@ -9,8 +9,9 @@ import logging
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
-from typing import Annotated
+from typing import Annotated, Any
 
+import numpy as np
 from annotated_types import Ge
 
 from fedsim.core import EnvironmentInfo, ScenarioError
@@ -143,7 +144,7 @@ def combine_devices(top: Devices | None, groups: GroupsByName | None) -> Devices
 
 def apply_group_speeds(clock: VirtualClock, groups: GroupsByName, membership: Membership) -> VirtualClock:
     """Return the clock with the speeds that the groups set."""
-    speeds = {key: getattr(clock, key).copy() for group in groups.values() for key in group.speeds}
+    speeds: dict[str, Any] = {key: getattr(clock, key).copy() for group in groups.values() for key in group.speeds}
     for k, group in enumerate(groups.values()):
         for key, value in group.speeds.items():
             members = membership.get_members(k)
@@ -159,7 +160,10 @@ def apply_group_lengths(
     lengths = tuple(group.length for group in (groups or {}).values())
     if membership is None or not any(map(any, lengths)):
         return work
-    return replace(work, group_lengths=GroupLengths(membership.labels, lengths))
+    # Groups of one length draw their batches together. Each host gets the labels, so they are kept small.
+    distinct = tuple(dict.fromkeys(lengths))
+    labels = np.array([distinct.index(length) for length in lengths], np.min_scalar_type(len(distinct)))
+    return replace(work, group_lengths=GroupLengths(labels[membership.labels], distinct))
 
 
 def check_named_groups(groups: GroupsByName, world: EnvironmentInfo | None) -> Iterator[tuple[Key, str]]:

@@ -1,6 +1,7 @@
 """The section `groups`: members, availability, identity, errors and results."""
 
 import json
+import re
 from dataclasses import replace
 
 import numpy as np
@@ -166,6 +167,13 @@ def test_other_task_metrics_and_personal_models_are_scored_by_group(tmp_path):
     assert {"group_top_3.b", "group_personal_top_3.a"} <= run_file(tmp_path, SCORED | sections).summary["final"].keys()
     with pytest.raises(ScenarioError, match=r"stop\.metric"):
         build(**SCORED, stop={"metric": "group_accuracy.c", "patience": 1})
+
+
+@pytest.mark.slow
+def test_a_comparison_shows_each_group(tmp_path, capsys, quick_studies):
+    (tmp_path / "s.yaml").write_text(yaml.safe_dump(SCORED | {"compare": ["fedavg", "centralized"], "seeds": 1}))
+    assert main(["compare", str(tmp_path / "s.yaml"), "--parallel", "1", "--out", str(tmp_path / "study")]) == 0
+    assert re.search(r"FedAvg +a .* 0\.750 +0\.500", capsys.readouterr().out)
 
 
 class OwnMetric(EvaluationHook):

@@ -23,7 +23,7 @@ def define_group_scores(metric: TaskMetric) -> tuple[Metric, ...]:
             most=metric.largest_possible_value,
             title=title,
             shown_in=RESULT,
-            model=model,
+            model="global" if kind == "client" else "personal",
         )
         for kind, model, title in (
             ("client", "global", f"group {label}"),
