@@ -19,6 +19,7 @@ from fedsim.scenario.misread_inputs import (
     classified_masks,
     left_maps_in_place,
     misread_client_files,
+    misread_directed_edges,
     misread_split_file,
 )
 from fedsim.scenario.scenario import Scenario
@@ -132,7 +133,13 @@ def _could_exceed_precision_of_pld(scenario: Scenario) -> bool:
     return MIN_DELTA <= privacy.delta < MIN_DELTA_PER_USE * min(1.125 * scenario.rounds * steps, MAX_USES)
 
 
+def _iterated_for_spectral_gap(scenario: Scenario) -> bool:
+    return isinstance(scenario.strategy, PeerRule) and (scenario.num_clients is None or scenario.num_clients > 256)
+
+
 NUMERICAL_FIXES = (
+    NumericalFix(6, _iterated_for_spectral_gap, "The spectral gap of more than 256 clients", ("spectral_gap",)),
+    NumericalFix(6, misread_directed_edges, "Reading directed edges as undirected"),
     NumericalFix(
         5,
         _could_exceed_precision_of_pld,
