@@ -187,7 +187,7 @@ def test_results_are_written_as_csv_json_png_and_offline_html(noisy: Comparison)
     assert (noisy.folder / "comparison.png").read_bytes().startswith(b"\x89PNG")
     page = (noisy.folder / "comparison.html").read_text()
     assert "<script src" not in page
-    assert "fedstale:beta=0.3" in page
+    assert "FedStale (β = 0.3)" in page
     assert "<table>" in page
 
 
