@@ -1,0 +1,115 @@
+"""The race behind `tune.budget`, on made-up scores and on recorded lattices."""
+
+from dataclasses import replace
+from math import log2, nan
+from statistics import fmean
+
+import numpy as np
+import pytest
+
+from benchmarks.lattice import train_lattice
+from benchmarks.tuning import COMMON, SCENARIOS, train
+from benchmarks.tuning_replay import HELD_OUT, LAST, README, load_lattices, replay_all
+from fedsim.metrics.collapse import describe_collapsed_seeds
+from fedsim.scenario import from_dict
+from fedsim.study.search import race
+from fedsim.study.search.pattern import Axis, Space
+
+RATES = Space([Axis((1.0,)), Axis((1.0,))])
+ACCURACY = race.Scale(0.1, 1.0)
+
+
+def search(score, space=RATES, budget=24, scale=ACCURACY):
+    scores = {}
+    while points := race.propose(space, scores, budget, scale):
+        for point in points:
+            seeds = scores.setdefault(point, [])
+            seeds.append(score(point, len(seeds)))
+    assert sum(map(len, scores.values())) <= budget
+    return race.choose(space, scores), scores
+
+
+def test_a_gain_on_the_first_seed_alone_keeps_the_start():
+    choice, _ = search(
+        lambda point, seed: 0.8 if point == (1, 1) else [0.95 - 0.01 * abs(log2(point[0])), 0.79, 0.8, 0.78][seed]
+    )
+    assert choice == (1, 1)
+
+
+@pytest.mark.parametrize("power", [-8, -6, 6, 8])
+@pytest.mark.parametrize("beyond", [0.1, nan])
+def test_a_start_at_chance_finds_the_rates_that_train(power, beyond):
+    noise = np.random.default_rng(0)
+
+    def score(point, seed):
+        distance = log2(point[0] * point[1]) - power
+        return (beyond if distance > 2 else max(0.1, 0.9 - 0.3 * abs(distance))) + noise.uniform(-0.03, 0.03)
+
+    assert score(search(score)[0], 0) > 0.85
+
+
+@pytest.mark.parametrize("budget", [7, 12, 24])
+def test_the_unit_of_a_loss_changes_no_trial(budget):
+    def run(unit):
+        def score(point, seed):
+            return -unit * (1 + 0.1 * seed + (log2(point[0]) - 3) ** 2 + log2(point[1]) ** 2)
+
+        choice, scores = search(score, budget=budget, scale=race.Scale(-20 * unit, 0.0))
+        return choice, [*scores]
+
+    assert run(1) == run(2**-12) == run(2**12)
+
+
+@pytest.mark.parametrize("axes", [RATES.axes, [Axis((0, 1), "choice")], [Axis((0.0, 1.0)), Axis((3,), "integer", 1)]])
+@pytest.mark.parametrize("scale", [ACCURACY, race.Scale()])
+def test_any_scores_give_a_finished_choice_within_the_budget(axes, scale):
+    rng = np.random.default_rng(0)
+    for budget in range(2, 30):
+        choice, scores = search(lambda *_: rng.choice([nan, 0.1, rng.random()]), Space(axes), budget, scale)
+        assert np.isfinite(scores[choice]).all() or not any(np.isfinite(seeds).all() for seeds in scores.values())
+
+
+@pytest.mark.parametrize(
+    ("metric", "before", "after", "named"),
+    [
+        ("test_accuracy", 0.1, [0.9, 0.1, 0.2], "seeds 1, 2 "),
+        ("test_loss", 2.3, [2.2, 0.3, nan], "seed 0 "),
+        ("test_accuracy", 0.1, [0.9, 0.8, 0.7], ""),
+        ("test_accuracy", 0.9, [0.9, 0.92, 0.93], ""),
+    ],
+)
+def test_collapsed_seeds_are_named(metric, before, after, named):
+    text = describe_collapsed_seeds(metric, {seed: (before, value) for seed, value in enumerate(after)})
+    assert named in text if named else not text
+
+
+@pytest.mark.slow
+def test_on_the_recorded_mlp_no_method_ends_below_its_start_on_average_or_at_chance():
+    for lattice in (lattice for lattice in load_lattices() if lattice.name == README):
+        raced = [one for one in replay_all(lattice) if one.search == "race"]
+        assert fmean(one.gain for one in raced if one.offset == 0) > 0
+        assert not any(one.is_at_chance for one in raced)
+
+
+@pytest.mark.slow
+def test_held_out_race_seldom_spoils_a_good_start_and_leads_over_all_starts():
+    outcomes = [one for lattice in load_lattices() if lattice.name in HELD_OUT for one in replay_all(lattice)]
+    raced, pattern = ([one for one in outcomes if one.search == name] for name in ("race", "pattern"))
+    assert fmean(one.gain < -3 for one in raced if one.offset == 0) <= 0.02
+    assert fmean(one.gain for one in raced) >= fmean(one.gain for one in pattern)
+    assert not any(one.is_at_chance for one in raced)
+
+
+@pytest.mark.slow
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("name", "method"), [(name, one) for name, (_, methods) in SCENARIOS.items() for one in methods]
+)
+def test_a_lattice_scores_as_a_run_does(name, method):
+    scenario = from_dict(COMMON | SCENARIOS[name][0] | {"strategy": method})
+    rates = 0.125, 2 * scenario.strategy.server_lr
+    trial = replace(scenario, client=replace(scenario.client, lr=rates[0]), validation=0.2)
+    trial = replace(trial, strategy=replace(scenario.strategy, server_lr=rates[1]))
+    found = train_lattice(scenario, [(1e30, 1.0), rates])[1, LAST]
+    # Rounding may change one of about 280 predictions.
+    assert found == pytest.approx(train(trial, trial.load_data()), abs=0.004)
