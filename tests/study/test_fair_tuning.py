@@ -13,6 +13,7 @@ from fedsim.data.fetched import tables
 from fedsim.scenario import from_dict, scenario_hash
 from fedsim.study.compare import plan_comparison
 from fedsim.study.search.tuning_options import read_tuning_request
+from tests.data.test_hub import hub  # noqa: F401
 
 STUDY = {
     "name": "fair",
@@ -37,11 +38,10 @@ SPLIT_BY_FEDSIM = {
     "npz": {"dataset": "npz", "path": "pool.npz", "clients": 2, "test_per_client": 0.2},
     "natural": {"dataset": "npz", "path": "pool.npz", "partition": {"kind": "natural"}},
     "domains": {"dataset": "npz", "path": "pool.npz", "clients": 2, "partition": {"kind": "domains"}},
-    "table": {"dataset": "table", "path": "hub/train.csv", "label": "label", "clients": 2},
+    "table": {"dataset": "table", "path": "train.csv", "label": "label", "clients": 2},
     "images": {"dataset": "image_folder", "path": "images", "clients": 2, "size": 4},
     "femnist": {"dataset": "femnist", "path": "leaf/train"},
     "plugin": {"dataset": "./mine.py:pool", "clients": 2},
-    "hub": {"dataset": "hub", "path": "hub", "features": "x", "test": None, "clients": 2},
 }
 OWN_TEST_SET = {
     "npz": {"dataset": "npz", "path": "split.npz", "clients": 2},
@@ -55,13 +55,13 @@ OWN_TEST_SET = {
 @pytest.fixture(scope="module")
 def files(tmp_path_factory):
     root = tmp_path_factory.mktemp("data")
-    for name in ("hub", "images/0", "images/1", "leaf/train", "leaf/test"):
+    for name in ("images/0", "images/1", "leaf/train", "leaf/test"):
         (root / name).mkdir(parents=True)
     x, y = IDS[:, None] / 128, IDS % 2
     np.savez(root / "pool.npz", x=x, y=y, client=IDS // 20, domain=IDS // 20)
     np.savez(root / "split.npz", x=x, y=y, x_test=x + 0.5, y_test=y)
     (root / "mine.py").write_text(PLUGIN)
-    for table, leaf, values in (("hub/train.csv", "train", x), ("test.csv", "test", x + 0.5)):
+    for table, leaf, values in (("train.csv", "train", x), ("test.csv", "test", x + 0.5)):
         with (root / table).open("w", newline="") as file:
             csv.writer(file).writerows([("x", "label"), *zip(values[:, 0], y, strict=True)])
         writer = {"x": values.repeat(784, 1).tolist(), "y": y.tolist()}
@@ -96,9 +96,7 @@ def assert_trials_meet_no_test_example(part):
         assert not tested & (trained | validated)
 
 
-@pytest.mark.parametrize(
-    "kind", [pytest.param(kind, marks=[pytest.mark.slow] * (kind == "hub")) for kind in SPLIT_BY_FEDSIM]
-)
+@pytest.mark.parametrize("kind", SPLIT_BY_FEDSIM)
 def test_trials_and_seeds_share_one_split(kind):
     data = SPLIT_BY_FEDSIM[kind]
     part = plan(data=data)
@@ -111,6 +109,14 @@ def test_trials_and_seeds_share_one_split(kind):
 
 def test_trials_with_a_data_section_of_their_own_keep_the_split():
     assert_trials_meet_no_test_example(plan(tune={"budget": 8, "trials": {"data": STUDY["data"]}}))
+
+
+@pytest.mark.slow
+def test_a_dataset_on_the_hub_keeps_one_split(hub):  # noqa: F811
+    from datasets import Dataset
+
+    hub(train=Dataset.from_dict({"image": IDS[:, None] / 128, "label": IDS % 2}))
+    assert_trials_meet_no_test_example(plan(data={"dataset": "hub", "path": "a/b", "test": None, "clients": 2}))
 
 
 def test_a_downloaded_table_keeps_one_split(monkeypatch):
