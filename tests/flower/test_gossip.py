@@ -85,6 +85,8 @@ def deploy_app(tmp_path, monkeypatch):
     (tmp_path / "app" / "peer.py").write_text(APP)
     (tmp_path / "app" / "pyproject.toml").write_text(PROJECT)
     (tmp_path / "edges.txt").write_text("0 1\n1 2\n2 3\n3 4\n4 5\n0 3\n")
+    contacts = "".join(f"{5 * k},{k % 6},{(k + 1) % 6}\n" for k in range(28))
+    (tmp_path / "contacts.csv").write_text(f"time,source,target\n{contacts}")
     (tmp_path / "replay.yaml").write_text(json.dumps(REPLAY))
     app = runpy.run_path("app/peer.py")
     generator = np.random.default_rng(0)
@@ -119,6 +121,7 @@ def deploy_app(tmp_path, monkeypatch):
             for options in [
                 {"preset": "churn", "probabilities": 0.8},
                 {"preset": "plain"},
+                {"topology": {"kind": "edges", "path": "contacts.csv", "round_s": 20}, "rejoin": "pull"},
                 {"preset": "corrected", "tensors": "all", "rejoin": "pull", "edge_drop_fraction": 0.3, "seed": 4},
                 {"topology": "one_peer_exponential", "mixing": "uniform", "consensus_lr": 0.5},
                 {"topology": {"kind": "regular", "degree": 3}, "self_weight": 0.0},
