@@ -19,7 +19,7 @@ from rare_clients import SERIES, TASKS, draw_differences, read_columns, tabulate
 
 from fedsim.analysis.cards.files import JSON_FILE
 from fedsim.analysis.cards.records import RECORDS_FILE, read_records
-from fedsim.analysis.paper_table import escape_markdown
+from fedsim.analysis.render.markdown import escape_markdown
 from fedsim.study.reproduce import list_builtin_cards, read_card_section
 
 FOLDER = Path(__file__).parent

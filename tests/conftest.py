@@ -153,7 +153,7 @@ def quick_studies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedsim.study.sweep.StudyRunner", lambda *options, **_: StudyRunner(*options))
     monkeypatch.setattr("fedsim.analysis.comparison_files.render_panels_png", lambda *_: b"")
     monkeypatch.setattr("fedsim.analysis.comparison_files.draw_tuning", lambda *_: b"")
-    monkeypatch.setattr("fedsim.analysis.paper_figure.render_vector_figure", lambda *_: b"")
+    monkeypatch.setattr("fedsim.analysis.render.figures.render_vector_figure", lambda *_: b"")
 
 
 @pytest.fixture(

@@ -15,12 +15,11 @@ from typing import Any, SupportsIndex
 from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue
 from fedsim.analysis.comparison_files import REPORT_LIBRARIES, write_comparison_files
 from fedsim.analysis.comparison_grid import SETTINGS_FOLDER, ComparisonGrid, write_grid_files
-from fedsim.analysis.curve_styles import assign_styles
-from fedsim.analysis.curves.plot import write_study_figure
-from fedsim.analysis.participation import do_runs_differ_in_participants
-from fedsim.analysis.preparation import Preparation
+from fedsim.analysis.publish import write_study_figure
+from fedsim.analysis.results.methods import Preparation, assign_styles
+from fedsim.analysis.results.participation import do_runs_differ_in_participants
+from fedsim.analysis.results.study_plan import PlanEntry, read_plan, write_plan
 from fedsim.analysis.run_result import NOT_RUN, RunResult
-from fedsim.analysis.study_plan import PlanEntry, read_plan, write_plan
 from fedsim.analysis.tuning import GridSearchResults
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, resolve_path

@@ -25,8 +25,8 @@ from fedsim.analysis.phase.cells import (
 )
 from fedsim.analysis.phase.files import write_phase_diagram_files
 from fedsim.analysis.phase.map import PhaseMap, PredictedWinnerTest
-from fedsim.analysis.phase.picture import format_axis_value
 from fedsim.analysis.run_result import RunResult
+from fedsim.analysis.views.phase import format_axis_value
 from fedsim.core import DiskError, Problem, ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.contracts import Vector

@@ -12,10 +12,10 @@ from math import nan
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.curves.plot import write_study_figure
-from fedsim.analysis.paired_statistics import ConfidenceInterval, compute_t_confidence_interval
+from fedsim.analysis.publish import write_study_figure
+from fedsim.analysis.results.paired_statistics import ConfidenceInterval, compute_t_confidence_interval
 from fedsim.analysis.run_result import RunResult
-from fedsim.analysis.tables import format_settings
+from fedsim.analysis.views.table import format_settings
 from fedsim.core import ScenarioError
 from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.metrics.validity import NOT_MEASURED, is_measured

@@ -27,7 +27,7 @@ from fedsim.cli.study.progress import (
 )
 
 if TYPE_CHECKING:
-    from fedsim.analysis.tables import TextTable
+    from fedsim.analysis.views.table import Table
     from fedsim.study.sweep import Sweep, SweepRun
 
 
@@ -90,7 +90,7 @@ def _print_run_result(point: SweepRun) -> None:
 
 def _describe_best_trial(result: Sweep) -> str:
     """Return one line with the best trial of a search and the number of trials by outcome."""
-    from fedsim.analysis.tables import format_settings
+    from fedsim.analysis.views.table import format_settings
 
     assert result.scorer is not None, "called only after a search"
     number, statuses = result.scorer.best_trial, [score.status for score in result.scorer.trials.values()]
@@ -101,9 +101,10 @@ def _describe_best_trial(result: Sweep) -> str:
     return f"best of {len(statuses)} trials ({counts}): trial {number}, {settings}: {result.scorer.metric} {value:.4g}"
 
 
-def _build_sweep_results_table(result: Sweep) -> TextTable:
+def _build_sweep_results_table(result: Sweep) -> Table:
     """Return a table with one row per run. If the sweep has several seeds, each row is a mean over the seeds."""
-    from fedsim.analysis.tables import TextTable, format_hyperparameter_value, format_mean_with_interval, format_number
+    from fedsim.analysis.results.digits import format_number
+    from fedsim.analysis.views.table import Table, format_hyperparameter_value, format_mean_with_interval
     from fedsim.metrics.registry import MAIN_METRICS, get_display_name
 
     personal = (point.outcome.main_personalization_metric for point in result.points if point.outcome is not None)
@@ -124,7 +125,7 @@ def _build_sweep_results_table(result: Sweep) -> TextTable:
             )
             for values, succeeded, means in groups
         ]
-        return TextTable(
+        return Table(
             f"mean ± 95 % over {seeds} seeds",
             (*others, *trial_column, "runs", *map(get_display_name, names)),
             tuple(rows),
@@ -140,4 +141,4 @@ def _build_sweep_results_table(result: Sweep) -> TextTable:
         )
         for point, final in zip(result.points, finals, strict=True)
     ]
-    return TextTable("runs", (*axes, *trial_column, "status", *map(get_display_name, names)), tuple(rows))
+    return Table("runs", (*axes, *trial_column, "status", *map(get_display_name, names)), tuple(rows))

@@ -14,8 +14,8 @@ import numpy as np
 
 from fedsim.analysis.cards.records import RecordKey, RunRecord
 from fedsim.analysis.frames import load_runs
+from fedsim.analysis.results.run_set import get_global_model_metric
 from fedsim.analysis.run_result import RunResult
-from fedsim.analysis.run_set import get_global_model_metric
 from fedsim.core import ClientData
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.state_serialization import flatten_state

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.frames import load_run, read_rounds_csv
 from fedsim.analysis.run_result import RunResult
-from fedsim.analysis.tables import format_settings
+from fedsim.analysis.views.table import format_settings
 from fedsim.core import ScenarioError
 from fedsim.core.rng import derive_rng_key
 from fedsim.metrics.registry import MAIN_METRICS, higher_is_better

@@ -13,7 +13,7 @@ from itertools import islice
 from math import prod
 from typing import Annotated, Any, get_args, get_origin
 
-from fedsim.analysis.tables import format_settings
+from fedsim.analysis.views.table import format_settings
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.config.key_aliases import replace_key_aliases, resolve_field_name

@@ -10,10 +10,10 @@ from statistics import fmean
 import numpy as np
 
 from fedsim.analysis.frames import load_runs
+from fedsim.analysis.results.run_set import get_global_model_metric
 from fedsim.analysis.run_result import NOT_RUN, RunResult
-from fedsim.analysis.run_set import get_global_model_metric
-from fedsim.analysis.tables import format_settings
 from fedsim.analysis.tuning import NOT_LEARNED, GridSearchResults, TuningCandidateResult
+from fedsim.analysis.views.table import format_settings
 from fedsim.core import FedsimError
 from fedsim.metrics.registry import MAIN_METRICS, get_metric_bounds, higher_is_better
 from fedsim.scenario import Scenario
