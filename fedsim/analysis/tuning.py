@@ -13,10 +13,10 @@ from functools import cached_property
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.paired_statistics import compute_t_confidence_interval
-from fedsim.analysis.tables import (
+from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
+from fedsim.analysis.views.table import (
     MEAN_HEADING,
-    TextTable,
+    Table,
     build_final_values_caption,
     format_hyperparameter_value,
     format_mean_with_interval,
@@ -187,7 +187,7 @@ class GridSearchResults:
             *(f"{key} not tuned for {label}: {reason}" for (label, key), reason in self.skip_reasons.items()),
         ]
 
-    def as_table(self) -> TextTable:
+    def as_table(self) -> Table:
         """Return a table with the validation score of every combination of hyperparameters that was tried."""
         keys = list(self.axes)
         rows = [
@@ -209,7 +209,7 @@ class GridSearchResults:
         direction = describe_if_higher_or_lower_is_better(self.metric)
         title = f"tuning: {self.selection_metric_text} ({end}{direction}; seeds {seeds})"
         title += "".join(f"; {label} by {get_display_name(metric)}" for label, metric in self.metrics.items())
-        return TextTable(title, ("", *keys, MEAN_HEADING, ""), tuple(rows))
+        return Table(title, ("", *keys, MEAN_HEADING, ""), tuple(rows))
 
     @property
     def frame(self) -> pd.DataFrame:

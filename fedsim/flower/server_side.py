@@ -181,25 +181,23 @@ def _prepare_gossip(scenario: Scenario, initial_models: object, options: Mapping
 
 
 def _check_rule(rule: Any) -> None:
+    name = rule.name
     if not isinstance(rule, Rule):
         raise ScenarioError(
-            f"strategy: {rule.name} cannot be used in your own ServerApp; "
+            f"strategy: {name} cannot be used in your own ServerApp; "
             "choose gossip, or one of fedsim's aggregation rules that train a single server model, such as fedavg"
         )
     if rule.get_correction() is not None or not rule.has_no_hooks:
         raise ScenarioError(
-            f"strategy: {rule.name} changes local training with client-side hooks, which a Flower ClientApp "
+            f"strategy: {name} changes local training with client-side hooks, which a Flower ClientApp "
             "does not run; use `fedsim run` instead"
         )
     if isinstance(rule, FedProx):
         text = "add the proximal term in the ClientApp and use fedavg"
-        raise ScenarioError(
-            f"strategy: {rule.name} changes the clients' objective, which the ClientApp controls; {text}"
-        )
+        raise ScenarioError(f"strategy: {name} changes the clients' objective, which the ClientApp controls; {text}")
     if rule.needs_steps:
         raise ScenarioError(
-            f"strategy: {rule.name} needs the number of local steps, which a ClientApp does not report; "
-            "use `fedsim run`"
+            f"strategy: {name} needs the number of local steps, which a ClientApp does not report; use `fedsim run`"
         )
 
 

@@ -27,7 +27,7 @@ class PartialWork:
 
     def count_gradients(self, clients: Ids, steps: Ids) -> Ids:
         """Return the work of clients that stop after `steps`. A client with time for none attempts one, and is late."""
-        omitted = np.maximum(self.planned[clients] - np.maximum(steps, 1), 0)
+        omitted: Ids = np.maximum(self.planned[clients] - np.maximum(steps, 1), 0)
         gradients: Ids = self.gradients[clients] - omitted * self.gradients_per_step[clients]
         return gradients
 

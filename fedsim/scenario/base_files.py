@@ -116,7 +116,7 @@ class FileMerger:
             root = mark_verbatim(root)
         if isinstance(root, MappingNode):
             listed = root.entries["extends"].node if "extends" in root.entries else ListNode((), root.location)
-            bases = list(listed.items) if isinstance(listed, ListNode) else [listed]
+            bases: list[Node] = list(listed.items) if isinstance(listed, ListNode) else [listed]
             return _File(name, folder, remove_scenario_sections(root, "extends"), bases)
         self.complete = False
         if root is not None and (value := yaml_node_to_python_value(root)) is not None:

@@ -105,9 +105,9 @@ def test_readme_comparison_gives_its_table_and_takes_its_method(quick_studies):
     (scenario,), (table,), (method,) = (read_code_blocks(ROOT / "README.md", kind) for kind in ("yaml", "text", "py"))
     path = ROOT / "scenarios" / "first-comparison.yaml"
     assert path.read_text().endswith(scenario)
-    shown = {name: float(mean) for name, mean, *_ in map(str.split, table.splitlines()[2:])}
+    shown = [float(mean) for mean in re.findall(r"([\d.]+) ±", table)]
     # Another processor may classify a few test examples differently.
-    assert fedsim.compare(path, parallel=1).table.test_accuracy.to_dict() == pytest.approx(shown, abs=0.002)
+    assert fedsim.compare(path, parallel=1).table.test_accuracy.tolist() == pytest.approx(shown, abs=0.002)
     Path("sam.py").write_text(method)
     Path("s.yaml").write_text(scenario.replace("lr: 0.2", "lr: 0.2, hooks: [./sam.py:Sam]"))
     plain, sam = (

@@ -213,7 +213,8 @@ def build_paper_frame(comparison: Comparison) -> pd.DataFrame:
     if comparison.target is not None:
         frame[ROUNDS_TO_TARGET] = [*map(str, _format_rounds_to_target(comparison))]
         names.append(ROUNDS_TO_TARGET)
-    return frame[sorted(dict.fromkeys(names), key=comparison._comes_last)].reset_index()
+    names = sorted(dict.fromkeys(names), key=comparison._comes_last)
+    return frame[names].reset_index()
 
 
 def find_significantly_best_strategy(comparison: Comparison, measure: ComparisonMetric) -> str | None:

@@ -42,7 +42,7 @@ def select_publications(published: PublishedModels, node: int, command: RecordDi
 
 def encode_models(publications: Mapping[Any, Any]) -> ArrayRecord:
     """Encode arrays or `ModelsSentToNeighbors`, whose keys are tuples of integers."""
-    arrays = {}
+    arrays: dict[str, Any] = {}
     for key, publication in publications.items():
         parts = {"": publication}
         if isinstance(publication, ModelsSentToNeighbors):

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 TERMINAL_INTERVAL_S, LOG_INTERVAL_S = 1.0, 30.0
 
+
 class ProgressLine:
     """Shows a study's progress below its other messages."""
 
