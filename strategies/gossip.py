@@ -160,6 +160,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
     ([0.5, 0.25, 0.0, 0.25], 8)
     """
 
+    _presets = PRESETS
     privacy_kinds = ("dp_sgd", "local")
     lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(
         ("server_model", "single_rule", "linear_aggregation"), "is a gossip strategy, which has no server"
@@ -169,7 +170,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
     preset: Literal["plain", "corrected", "tian2024", "churn"] | None = None
     """A named combination of options; `churn` suits clients that come and go. Explicit options override it."""
     topology: AnyTopology = field(default_factory=Ring)
-    """The communication graph."""
+    """The communication graph. Without `kind`, it has that of the preset."""
     mixing: MixingMethod = "metropolis"
     """Mixing weights: Metropolis-Hastings, or the weighted mean of the client and its neighbors."""
     self_weight: Annotated[float, Ge(0), Le(1)] | None = None

@@ -21,6 +21,7 @@ from typing import Annotated, Any, TypeGuard, Union, get_args, get_origin, get_t
 from weakref import WeakKeyDictionary
 
 from fedsim.core.config.class_cache import cache_per_class
+from fedsim.core.config.explicit_keys import get_presets
 from fedsim.core.config.serialization import NamedSections
 from fedsim.core.config.tagged_unions import OneOf, TaggedConfigUnion
 from fedsim.plugins.errors import InvalidPluginError
@@ -147,6 +148,16 @@ def get_config_keys(cls: type) -> dict[str, ConfigKeySpec]:
     return keys
 
 
+def get_keys_under_preset(cls: type, preset: object) -> dict[str, ConfigKeySpec]:
+    """Return `get_config_keys`, where a section that omits its `kind` has that of the preset."""
+    keys = get_config_keys(cls)
+    values = get_presets(cls).get(preset, {}) if isinstance(preset, str) else {}
+    return keys | {
+        name: replace(keys[name], annotation=_mark_default_config_class(keys[name].annotation, value))
+        for name, value in values.items()
+    }
+
+
 def _mark_default_config_class(annotation: Any, default: Any) -> Any:
     """Annotate a scenario key's type with the config class to use if the user omits `kind` or `name`.
 
@@ -175,7 +186,8 @@ def get_values_allowed_by_annotation(annotation: Any) -> ValuesAllowedForKey:
         if any(mark is NamedSections for mark in marks):
             return ValuesAllowedForKey(named_type=get_args(inner)[1] | None)
         tagged = next((mark for mark in marks if isinstance(mark, TaggedConfigUnion)), None)
-        default_tag = next((mark.tag for mark in marks if isinstance(mark, DefaultConfigClassMarker)), None)
+        # A preset's marker follows that of the default value.
+        default_tag = next((mark.tag for mark in marks[::-1] if isinstance(mark, DefaultConfigClassMarker)), None)
         if tagged is not None:
             one_of = tagged if isinstance(tagged, OneOf) else OneOf(tagged.key, dict)
             expander = one_of.expand_shorthand or partial(_expand_shorthand_to_mapping, tagged.key)
@@ -230,7 +242,7 @@ def get_option_type(annotation: Any, mapping: Mapping[str, Any], name: str, fold
     """Return the type annotation of one option in a scenario section, or None if the option is unknown."""
     allowed = get_values_allowed_by_annotation(annotation)
     cls = allowed.choose_config_class(mapping, folder)
-    key = get_config_keys(cls).get(name) if cls is not None else None
+    key = get_keys_under_preset(cls, mapping.get("preset")).get(name) if cls is not None else None
     return key.annotation if key else allowed.named_type
 
 

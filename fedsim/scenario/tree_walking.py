@@ -12,6 +12,7 @@ from fedsim.core.config.serialization import serialize_config_value
 from fedsim.scenario.config_types import (
     ConfigKeySpec,
     get_config_keys,
+    get_keys_under_preset,
     get_option_type,
     get_values_allowed_by_annotation,
 )
@@ -66,7 +67,7 @@ def get_section_keys(annotation: Any, node: Node, folder: str) -> Mapping[str, C
     if not isinstance(node, MappingNode):
         return {}
     chosen = get_values_allowed_by_annotation(annotation).choose_config_class(_get_tags(node), folder)
-    return {} if chosen is None else get_config_keys(chosen)
+    return {} if chosen is None else get_keys_under_preset(chosen, _get_tags(node).get("preset"))
 
 
 def get_default(key: ConfigKeySpec) -> Any:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any, Self
+from collections.abc import Mapping
+from typing import Any, ClassVar, Self
 
 
 class TracksExplicitKeys:
@@ -16,6 +17,7 @@ class TracksExplicitKeys:
     (False, True)
     """
 
+    _presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
     _explicit_keys: frozenset[str] = frozenset()
 
     def __new__(cls, **options: Any) -> Self:
@@ -27,3 +29,8 @@ class TracksExplicitKeys:
     def was_key_set_by_user(self, key: str) -> bool:
         """Return whether the user set a config key explicitly, even to its default value."""
         return key in self._explicit_keys
+
+
+def get_presets(cls: type) -> Mapping[str, Mapping[str, Any]]:
+    """Return the options that each value of a config class's key `preset` stands for."""
+    return cls._presets if issubclass(cls, TracksExplicitKeys) else {}
