@@ -21,6 +21,7 @@ import numpy as np
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.client_names import ClientIds
 from fedsim.core.contracts import Ids, Vector
+from fedsim.participation.membership import get_file_scope
 from fedsim.system.safe_pickle import decode_pickle_key, load_safe_pickle
 from fedsim.tabular.skipped_rows import warn_about_reading
 
@@ -106,17 +107,19 @@ def _read_device_entries(
 
 def _choose_devices(path: Path, keys: list[str], world: EnvironmentInfo, ids: ClientIds | None) -> list[int]:
     """Return the entry of each client: the one with its name if all have one, and otherwise the entries in turn."""
-    in_turn = [client % len(keys) for client in range(world.num_clients)]
-    names = world.client_names
+    scope, members = get_file_scope(world)
+    clients: list[int] = members.tolist()
+    in_turn = [client % len(keys) for client in clients]
+    names = scope.client_names
     if names.names is None or ids == "positions":
         return in_turn
     entry_of = {client: entry for entry, client in enumerate(names.find_by_name(keys))}
-    missing = [name for client, name in enumerate(names.names) if client not in entry_of]
+    missing = [names.names[client] for client in clients if client not in entry_of]
     if missing and ids == "names":
         raise ScenarioError(f"{path}: has no entry for client {missing[0]}; add it, or set `client_ids: positions`")
     if missing:
         return in_turn
-    by_name = [entry_of[client] for client in range(world.num_clients)]
+    by_name = [entry_of[client] for client in clients]
     if ids is None and by_name != in_turn:
         advice = "set `client_ids: names` to confirm, or `client_ids: positions` to take the devices in turn"
         warn_about_reading(path, f"its keys are read as the data's client names; {advice}")

@@ -97,6 +97,23 @@ class GroupEnvironment(EnvironmentInfo):
         )
 
 
+class NamedGroupEnvironment(GroupEnvironment):
+    """The environment of a named group, whose files refer to the clients of the whole run."""
+
+    def renumber(self, clients: Ids) -> Ids:
+        """Return the position in the group of each of the run's `clients`, or UNKNOWN."""
+        positions = np.full(self.outer.num_clients, UNKNOWN)
+        positions[self.members] = np.arange(self.num_clients)
+        return positions[clients]
+
+
+def get_file_scope(world: EnvironmentInfo) -> tuple[EnvironmentInfo, Ids]:
+    """Return the environment that a file's labels refer to, and the positions of `world`'s clients in it."""
+    if isinstance(world, NamedGroupEnvironment):
+        return world.outer, world.members
+    return world, np.arange(world.num_clients)
+
+
 def compute_boundaries(groups: Sequence[GroupMembers], num_clients: int) -> tuple[int, ...]:
     """Return 0 and the cumulative sizes of the groups. Cumulative shares are rounded, so that no client is lost.
 

@@ -23,6 +23,7 @@ from fedsim.participation.devices import Devices
 from fedsim.participation.membership import (
     GroupMembers,
     Membership,
+    NamedGroupEnvironment,
     assign_clients,
     check_group_keys,
     check_group_members,
@@ -74,8 +75,8 @@ class NamedGroup(GroupMembers):
     """
 
     participation: AnyParticipation | None = None
-    """The group's own availability, which numbers its clients from 0. With null, each client is available when the
-    top-level `participation` says so. The top level's `modulate` and `select` apply to all groups."""
+    """The group's own availability. Its lists number the members from 0, and its files refer to the clients of the
+    whole run. With null, the top-level `participation` applies. Its `modulate` and `select` apply to all groups."""
     devices: GroupDevices | None = None
     """The group's own speeds."""
     client: GroupTraining | None = None
@@ -100,6 +101,10 @@ class NamedGroups(Groups):
     """The `kind: groups` that named groups stand for. Its errors name the keys that the user wrote."""
 
     names: tuple[str, ...] = field(default=(), metadata={"internal": True})
+
+    @property
+    def _environment_class(self) -> type[NamedGroupEnvironment]:
+        return NamedGroupEnvironment
 
     def locate(self, path: Key) -> Key:
         """Translate the key of a scenario with this `participation` to that of the scenario with named groups."""

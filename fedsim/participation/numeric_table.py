@@ -71,13 +71,14 @@ def read_client_table(
     decimal: DecimalMark | None,
     *,
     client: str = "client",
+    label_hint: str = "",
     percent: bool = False,
 ) -> NumericTable:
     """Read the numeric columns `names`, and the column `client` as positions among `world`'s clients.
 
     The row of an unknown client is left out, and recorded as an error like a row that cannot be read.
     """
-    table = read_table(path, names, decimal, label=client, percent=percent)
+    table = read_table(path, names, decimal, label=client, label_hint=label_hint, percent=percent)
     distinct = list(dict.fromkeys(table.labels))
     match = world.client_names.find(distinct, world.num_clients, ids)
     position_of = dict(zip(distinct, match.positions, strict=True))
@@ -117,13 +118,14 @@ def read_table(
     decimal: DecimalMark | None = None,
     *,
     label: str | None = None,
+    label_hint: str = "",
     percent: bool = False,
 ) -> NumericTable:
     """Read the numeric columns `names` from a table file, such as a CSV or Excel file. Other columns are ignored.
 
     A row is left out if one of these cells is not a finite number. The returned table records an error for each such
     row, so that the caller can report these errors together with its own. The column `label` is read too, as text.
-    With `percent`, 5% is read as 0.05.
+    With `percent`, 5% is read as 0.05. `label_hint` ends the error if the column `label` is missing.
 
     Raises
     ------
@@ -136,7 +138,8 @@ def read_table(
     matches = [find_matching_columns(cells.names, name) for name in names]
     if any(len(indices) != 1 for indices in matches):
         message = f"the header must have the columns {','.join(names)}, got {','.join(cells.names)[:200]!r}"
-        raise ReadError(path, message + cells.header_hint, cells.header_line)
+        hint = "" if matches[0] else label_hint
+        raise ReadError(path, message + cells.header_hint + hint, cells.header_line)
     if not len(cells.lines):
         raise ReadError(path, "has no rows below its header", cells.header_line)
     for warning in filter(None, (cells.skipped, cells.quote_warning)):

@@ -24,7 +24,8 @@ def read_probabilities(
     while isinstance(world, GroupEnvironment):
         clients = world.members[clients]
         world = world.outer
-    table = read_client_table(path, (column,), world, ids, decimal, client=client, percent=True)
+    hint = "; name the column that identifies the clients with the option `client:`"
+    table = read_client_table(path, (column,), world, ids, decimal, client=client, label_hint=hint, percent=True)
     # The clients of other groups need no value.
     unread = world.client_names.find(list(table.unread_labels.values()), world.num_clients, ids).positions
     spared = set(compress(table.unread_labels, ~np.isin(unread, np.append(clients, UNKNOWN))))

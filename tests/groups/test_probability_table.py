@@ -43,6 +43,8 @@ def test_saved_forms_give_the_same_bits(text, tmp_path):
 def test_the_client_column_may_have_another_name(tmp_path):
     process = PROCESS | {"probabilities": LAW | {"client": "site"}}
     assert read(tmp_path, PLAIN.replace("client", "site"), participation=process) == EXPECTED
+    with pytest.raises(ScenarioError, match="`client:`"):
+        read(tmp_path, PLAIN.replace("client", "client_id"))
 
 
 @pytest.mark.parametrize("row", ["Malmö,0.007\n", "Malmö,\n", ""])

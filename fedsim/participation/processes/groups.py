@@ -176,13 +176,17 @@ class Groups(Participation):
         ]
         return None if None in reasons else reasons[0]
 
+    @property
+    def _environment_class(self) -> type[GroupEnvironment]:
+        return GroupEnvironment
+
     def build_environment_per_group(self, world: EnvironmentInfo) -> list[EnvironmentInfo]:
         """Return the random seed and the subset of clients for each client group's own participation process."""
         membership = assign_clients(self.groups, world)
         return [
             world
             if group.spans_all_clients
-            else GroupEnvironment.create(
+            else self._environment_class.create(
                 world, membership.get_members(k), build_nested_process_environment(world, k).seed
             )
             for k, group in enumerate(self.groups)

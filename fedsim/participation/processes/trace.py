@@ -10,12 +10,13 @@ import numpy as np
 from annotated_types import Ge, Gt
 
 from fedsim.core import EnvironmentInfo, ScenarioError
-from fedsim.core.client_names import ClientIds
+from fedsim.core.client_names import UNKNOWN, ClientIds
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import fedscale
 from fedsim.participation.config import Participation
+from fedsim.participation.membership import NamedGroupEnvironment, get_file_scope
 from fedsim.participation.numeric_table import read_client_table
 from fedsim.tabular.numbers import DecimalMark
 
@@ -108,7 +109,8 @@ class Trace(Participation):
             return self._build_process(
                 world, 0.0, lengths[ids] if self.length_s is None else self.length_s, owners, start, end
             )
-        table = read_client_table(path, ("start_s", "end_s"), world, self.client_ids, self.decimal)
+        scope, _ = get_file_scope(world)
+        table = read_client_table(path, ("start_s", "end_s"), scope, self.client_ids, self.decimal)
         clients, start, end = table.columns["client"], table.columns["start_s"], table.columns["end_s"]
         skipped = min(self.offset_s, float(start.min()))
         begin = skipped if skipped > end.max() - skipped else 0.0
@@ -128,7 +130,13 @@ class Trace(Participation):
                 lambda row: f"must not exceed length_s ({length:g}), got {end[row] - begin:g}",
             )
         table.raise_if_rows_invalid(problems)
-        return self._build_process(world, begin, length, clients.astype(np.int64), start, end)
+        owners = clients.astype(np.int64)
+        if isinstance(world, NamedGroupEnvironment):
+            owners = world.renumber(owners)
+        own = owners != UNKNOWN
+        if not own.any():
+            raise ScenarioError(f"{path}: lists none of the group's clients; name or number them as in the whole run")
+        return self._build_process(world, begin, length, owners[own], start[own], end[own])
 
     def _build_process(
         self, world: EnvironmentInfo, begin: float, length: float | Vector, owners: Ids, start: Vector, end: Vector

@@ -31,11 +31,13 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Le
 
 from fedsim.core import EnvironmentInfo, ScenarioError
+from fedsim.core.client_names import UNKNOWN
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import create_generator
 from fedsim.graphs.graph import Graph
-from fedsim.graphs.topology import AnyTopology, EdgeList, Ring, has_directed_edges
+from fedsim.graphs.topology import AnyTopology, EdgeList, Ring, has_directed_edges, list_edges
 from fedsim.participation.config import Participation, prefix_error_keys_with_section
+from fedsim.participation.membership import NamedGroupEnvironment, get_file_scope
 
 STEPS_PER_BLOCK = 1024
 """The number of random-walk steps whose random numbers are generated at once. The state before each such block is
@@ -188,11 +190,21 @@ class Walk(Participation):
         """Whether only one client trains in each round, which is the case with a single random walk."""
         return self.tokens == 1
 
+    def _restrict_topology(self, world: EnvironmentInfo) -> AnyTopology:
+        """In a named group, keep a file's edges between the members."""
+        topology = self.topology
+        if not (isinstance(world, NamedGroupEnvironment) and isinstance(topology, EdgeList) and topology.path):
+            return topology
+        edges = list_edges(topology, world.outer)
+        arcs = world.renumber(np.column_stack([edges.senders, edges.receivers])).tolist()
+        return EdgeList(pairs=tuple((a, b) for a, b in arcs if UNKNOWN not in (a, b)), directed=True)
+
     def _build_graph(self, world: EnvironmentInfo) -> Graph:
         try:
-            if has_directed_edges(self.topology, world):
+            topology = self._restrict_topology(world)
+            if has_directed_edges(topology, world):
                 raise ScenarioError("a Metropolis walk must be able to step back; set `directed: false`")
-            return self.topology.get_graph(world, 0)
+            return topology.get_graph(world, 0)
         except ScenarioError as error:
             raise ScenarioError(f"participation.topology: {error}") from error
 
@@ -210,7 +222,9 @@ class Walk(Participation):
 
         For example, the graph of clients is disconnected, or there are more walkers (`tokens`) than clients.
         """
-        problems = [*prefix_error_keys_with_section("topology", self.topology.find_problems_in(world))]
+        has_file = isinstance(self.topology, EdgeList) and self.topology.path
+        scope = get_file_scope(world)[0] if has_file else world
+        problems = [*prefix_error_keys_with_section("topology", self.topology.find_problems_in(scope))]
         yield from problems
         if self.tokens > world.num_clients:
             yield "tokens", f"must not exceed the number of clients ({world.num_clients}), got {self.tokens}"

@@ -18,7 +18,7 @@ import zipfile
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
 from typing import IO, Any
@@ -31,6 +31,7 @@ from fedsim.core.client_names import ClientIds
 from fedsim.core.config.input_files import FileSignature, read_file_size_and_timestamps
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.file_formats import KEY, VersionedFormat
+from fedsim.participation.membership import NamedGroupEnvironment
 from fedsim.participation.schedules.matrix import read_matrix, read_matrix_as_in_0_5
 from fedsim.participation.simulator import ScheduleHash, pack_cohort_bits
 from fedsim.system.files import TEMPORARY_SUFFIX, fsync_folder, reporting_disk_errors
@@ -135,11 +136,22 @@ def read_schedule(
             matrix = np.packbits(available.T, axis=1)
             return SavedSchedule(rounds, clients, sha256(matrix.tobytes()).hexdigest(), matrix, path, initial_signature)
         with zipfile.ZipFile(path) as archive:
-            return _validate_schedule_archive(path, archive, initial_signature)
+            saved = _validate_schedule_archive(path, archive, initial_signature)
+        return _select_members(saved, world) if isinstance(world, NamedGroupEnvironment) else saved
     except OSError as error:
         raise ScenarioError(f"{path}: cannot be read: {error.strerror or error}") from None
     except _UNREADABLE as error:
         raise ScenarioError(f"{path}: truncated, corrupted or not a schedule file: {error}") from None
+
+
+def _select_members(saved: SavedSchedule, group: NamedGroupEnvironment) -> SavedSchedule:
+    if saved.clients == group.outer.num_clients:
+        matrix = np.array([np.packbits(np.unpackbits(row)[group.members]) for row in saved.matrix])
+        return replace(saved, clients=group.num_clients, hash=sha256(matrix.tobytes()).hexdigest(), matrix=matrix)
+    if saved.clients != group.num_clients:
+        sizes = f"the run has {group.outer.num_clients} and the group {group.num_clients}"
+        raise ScenarioError(f"{saved.path}: was written for {saved.clients} clients, but {sizes}")
+    return saved
 
 
 def _is_table(path: Path) -> bool:

@@ -13,9 +13,11 @@ from pathlib import Path
 import numpy as np
 
 from fedsim.core import EnvironmentInfo, Problem, ScenarioError
-from fedsim.core.client_names import UNKNOWN, ClientIds, ClientNames, parse_whole_number
+from fedsim.core.client_names import UNKNOWN, ClientIds, ClientMatch, ClientNames, parse_whole_number
 from fedsim.core.config.saved_scenarios import began_before_format
+from fedsim.core.contracts import Ids
 from fedsim.core.rng import Mask
+from fedsim.participation.membership import NamedGroupEnvironment
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
 from fedsim.tabular.formats import TableFormatCandidate, list_table_format_candidates
 from fedsim.tabular.header import SAMPLE_ROWS, drop_trailing_empty_cells
@@ -55,10 +57,13 @@ def read_matrix(path: Path, world: EnvironmentInfo | None = None, ids: ClientIds
     ------
     ScenarioError : a cell is not 0, 1, true or false, or the rows do not match the clients.
     """
-    rows = _separate_names(_move_labels_first(_read_records(path)), world)
+    records = _move_labels_first(_read_records(path))
+    rows = _separate_names(records, _expect_rows(records, world) if isinstance(world, NamedGroupEnvironment) else world)
     if rows.header and _looks_like_row(rows.header[1]):
         warn_about_reading(path, f"line {rows.header[0]} is read as the names of the rounds, not as a client")
     matrix = _parse_cells(path, rows)
+    if isinstance(world, NamedGroupEnvironment):
+        return matrix[_find_member_rows(path, rows, world, ids)]
     return matrix if world is None else matrix[np.argsort(_find_clients(path, rows, world, ids))]
 
 
@@ -148,6 +153,15 @@ def _move_labels_first(records: list[Record]) -> list[Record]:
     return [(line, [*cells[k : k + 1], *cells[start:k], *cells[k + 1 :]] or cells) for line, cells in records]
 
 
+def _expect_rows(records: list[Record], group: NamedGroupEnvironment) -> EnvironmentInfo:
+    """Return the run's environment, with the group's size if the records may be a header and the members."""
+    first = records[0][1]
+    is_whole_run = len(records) == group.outer.num_clients and _count_bits(first) == len(first)
+    if len(records) == group.num_clients + 1 and not is_whole_run:
+        return replace(group.outer, num_clients=group.num_clients)
+    return group.outer
+
+
 def _separate_names(records: list[Record], world: EnvironmentInfo | None) -> _Rows:
     """Split off the header and the column of labels, if there are any."""
     first = records[0][1]
@@ -209,20 +223,47 @@ def _parse_cells(path: Path, rows: _Rows) -> Mask:
     return np.array([[bits[cell] for cell in cells] for _, cells in rows.records], bool)
 
 
-def _find_clients(path: Path, rows: _Rows, world: EnvironmentInfo, ids: ClientIds | None) -> list[int]:
-    names, count = world.client_names, world.num_clients
+def _find_member_rows(path: Path, rows: _Rows, group: NamedGroupEnvironment, ids: ClientIds | None) -> Ids:
+    """Return each member's row. Labels refer to the whole run, whose other clients need no row."""
+    names, count = group.outer.client_names, group.outer.num_clients
+    _reject_transposed(path, rows, names)
+    if len(rows.records) == count:
+        return np.argsort(_find_clients(path, rows, group.outer, ids))[group.members]
+    if rows.labels is None:
+        if len(rows.records) != group.num_clients:
+            text = f"has {len(rows.records)} rows, but the group has {group.num_clients} of {count} clients"
+            raise ReadError(path, f"{text}; begin each row with its client")
+        return np.argsort(_find_clients(path, rows, group, ids))
+    advice = "name or number the clients as in the whole run"
+    listed = _check_labels(path, rows, names.find(rows.labels, count, ids), advice)
+    if len(missing := np.setdiff1d(group.members, listed)):
+        name = (names.names or range(count))[missing[0]]
+        raise ReadError(path, f"has no row for the group's client {name}; add one, and {advice}")
+    row_of = {client: row for row, client in enumerate(listed)}
+    return np.array([row_of[client] for client in group.members.tolist()])
+
+
+def _reject_transposed(path: Path, rows: _Rows, names: ClientNames) -> None:
     header = [] if rows.header is None else rows.header[1]
     names_columns = any(parse_whole_number(cell) is None for cell in header) and names.names is not None
     if names_columns and UNKNOWN not in names.find_by_name(header):
         raise ReadError(path, "has a column for each client; transpose it, so that each has a row")
+
+
+def _find_clients(path: Path, rows: _Rows, world: EnvironmentInfo, ids: ClientIds | None) -> list[int]:
+    names, count = world.client_names, world.num_clients
+    _reject_transposed(path, rows, names)
     if len(rows.records) != count:
         hint = _explain_row_count(rows, names, count)
         raise ReadError(path, f"has rows for {len(rows.records)} clients, but the scenario has {count}{hint}")
-    match = names.find_rows(rows.labels, count, ids)
+    advice = "correct it, or set `client_ids: positions` to go by the rows' order"
+    return _check_labels(path, rows, names.find_rows(rows.labels, count, ids), advice)
+
+
+def _check_labels(path: Path, rows: _Rows, match: ClientMatch, advice: str) -> list[int]:
     problems, seen = [], set()
     for (line, _), label, position in zip(rows.records, rows.labels or (), match.positions, strict=False):
         if position == UNKNOWN:
-            advice = "correct it, or set `client_ids: positions` to go by the rows' order"
             problems.append(Problem(str(path), line, 1, "", f"{label!r} does not exist ({match.allowed}); {advice}"))
         elif position in seen:
             problems.append(Problem(str(path), line, 1, "", f"{label!r} is listed twice"))
