@@ -56,7 +56,7 @@ def record_overrides(
 ) -> History:
     """Record what overrides replaced, and which of them another one overruled."""
     given = [(tuple(split_dotted_key(key, node, after)), node) for key, node in values]
-    leaves = frozenset(_respell(leaf) for path, node in given for leaf in _list_leaves(node, path))
+    leaves = frozenset(_respell(leaf) for path, node in given for leaf in list_leaves(node, path))
     comparison = _Comparison(folder, history.overridden, keys={path for path, _ in given})
     comparison.compare(before, after, Scenario, ())
     comparison.overridden = leaves
@@ -219,10 +219,11 @@ def _is_default(node: Node, key: ConfigKeySpec | None) -> bool:
     return (yaml_node_to_python_value(node) == get_default(key)) is True
 
 
-def _list_leaves(node: Node, path: KeyPath) -> Iterator[KeyPath]:
+def list_leaves(node: Node, path: KeyPath) -> Iterator[KeyPath]:
+    """Yield the key of each value in `node`, which stands at `path`. A list is one value."""
     if isinstance(node, MappingNode):
         for name, entry in node.entries.items():
-            yield from _list_leaves(entry.node, (*path, name))
+            yield from list_leaves(entry.node, (*path, name))
     else:
         yield path
 

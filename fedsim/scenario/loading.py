@@ -29,6 +29,7 @@ from fedsim.scenario.checks import compare_entries, search_space
 from fedsim.scenario.checks.consistency import check_sections_are_compatible
 from fedsim.scenario.config_types import get_config_keys, map_option_names_to_dotted_keys
 from fedsim.scenario.error_messages import did_you_mean, escape_control_characters, format_value
+from fedsim.scenario.group_names import find_null_groups, suggest_group_names
 from fedsim.scenario.history import KeyPath
 from fedsim.scenario.path_variables import (
     expand_paths,
@@ -336,6 +337,9 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
     tree, search = search_space.extract_hyperparameter_search(tree, report) if "sweep" in tree.entries else (tree, None)
     resolved, history = resolve_references(tree, written.history, report)
     values, _ = validate_section_keys(resolved, known, (), root_location, report, complete=raw.complete)
+    if not is_loading_saved_scenario() and (empty := list(find_null_groups(tree, raw.history, overridden=False))):
+        report.problems += empty
+        values["groups"] = INVALID
     valid = {key: value for key, value in values.items() if value is not INVALID}
     if raw.complete:
         for name, spec in known.items():
@@ -359,8 +363,10 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
         except ScenarioError as error:
             report.problems.extend(error.problems)
     if report.problems:
-        # An unset variable is the likely reason why a file is missing.
-        raise ScenarioError(_sort_errors_by_location([*report.problems, *unset_variables], raw.file))
+        problems = suggest_group_names(report.problems, tree, raw.history)
+        # These warnings are the likely reason why a file or a group is missing.
+        reasons = [*unset_variables, *find_null_groups(tree, raw.history, overridden=True)]
+        raise ScenarioError(_sort_errors_by_location([*problems, *reasons], raw.file))
     if search is not None:
         _check_hyperparameter_bounds(raw, tree, search)
         valid["sweep"] = None  # Its lists are now part of the search space.

@@ -11,10 +11,11 @@ from typing import Any, Literal
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.key_aliases import ALIASES
-from fedsim.scenario.changes import format_node, is_overridden, record_overrides
+from fedsim.scenario.changes import format_node, is_overridden, list_leaves, record_overrides
 from fedsim.scenario.checks.compare_entries import remove_scenario_sections
-from fedsim.scenario.checks.idle_settings import find_replaced_by_groups
+from fedsim.scenario.checks.idle_settings import explain_replacement_by_groups
 from fedsim.scenario.error_messages import escape_control_characters
+from fedsim.scenario.group_names import find_null_groups
 from fedsim.scenario.history import Change, History
 from fedsim.scenario.loading import MAX_RUNS, expand_sweep
 from fedsim.scenario.path_variables import (
@@ -34,6 +35,7 @@ from fedsim.scenario.yaml_tree import (
     Node,
     find_yaml_node_at_path,
     find_yaml_node_or_ancestor,
+    is_null,
     python_value_to_yaml_node,
     yaml_node_to_python_value,
 )
@@ -77,7 +79,10 @@ def find_lost_values(
     if command == "phase":
         found += _follow_entries(scenario)
     problems = [*unset, *_summarize(found), *_find_varied_overrides(scenario, command, axes)]
-    problems += _find_axes_replaced_by_groups(scenario, command)
+    runs = _list_runs(scenario, command)
+    problems += _find_values_replaced_by_groups(scenario, runs)
+    problems += _find_axes_replaced_by_groups(scenario, runs, command, axes)
+    problems += _find_idle_removals(runs)
     problems += _find_ignored_sections(scenario, command)
     return [
         replace(p, key=escape_control_characters(p.key), message=escape_control_characters(f"warning: {p.message}"))
@@ -97,7 +102,8 @@ def warn_of_merged_values(scenario: Scenario) -> None:
     """Log what loading alone has lost, for a command that only looks at the scenario."""
     if scenario.origin is not None:
         history = scenario.origin.history
-        for problem in [*history.unset_variables, *_summarize((change, "") for change in history.changes)]:
+        changes = _summarize((change, "") for change in history.changes)
+        for problem in [*history.unset_variables, *changes, *_find_idle_removals([scenario])]:
             log.warning("%s", replace(problem, message=f"warning: {problem.message}"))
 
 
@@ -227,21 +233,64 @@ def _find_varied_overrides(
             yield build_error_at_location(node.location, key, text)
 
 
-def _find_axes_replaced_by_groups(scenario: Scenario, command: Command | None) -> Iterator[Problem]:
-    """Yield the values of `across` and `sweep` for a top-level key that every group of clients sets itself."""
-    origin = _get_origin(scenario)
-    runs = [setting.scenario for setting in origin.settings] if command in (None, "compare") else []
-    if command in (None, "sweep") and scenario.groups and scenario.sweep:
+def _list_runs(scenario: Scenario, command: Command | None) -> list[Scenario]:
+    """Return the scenario or its settings, their entries, and the runs of a sweep that has groups."""
+    settings = _get_origin(scenario).settings if command in (None, "compare") else ()
+    runs = [setting.scenario for setting in settings] or [scenario]
+    if command in (None, "compare", "phase"):
+        runs += [variant.scenario for run in runs for variant in _get_origin(run).variants]
+    has_groups = scenario.groups or any(key.startswith("groups") for key in scenario.sweep or ())
+    if command in (None, "sweep") and scenario.sweep and has_groups:
         with suppress(ScenarioError):  # The sweep reports its errors.
             runs += expand_sweep(scenario)
+    return runs
+
+
+def _find_values_replaced_by_groups(scenario: Scenario, runs: Sequence[Scenario]) -> Iterator[Problem]:
+    """Yield the values of `across`, `sweep` and entries for a top-level key that every group of clients sets itself."""
+    origin = _get_origin(scenario)
     for run in runs:
-        varied = _get_origin(run).history.overridden - origin.history.overridden
-        for path, text in find_replaced_by_groups(run):
-            section = path[:-1] if path[-1] == "kind" else path
-            for key in sorted(varied):
-                if is_overridden(key, [section]) and not {"select", "modulate"} & {*key}:
-                    node = find_yaml_node_or_ancestor(_get_origin(run).tree, key)
-                    yield build_error_at_location(node.location, ".".join(key), f"{format_node(node)} {text}")
+        for key in sorted(_get_origin(run).history.overridden):
+            node = find_yaml_node_at_path(_get_origin(run).tree, key)
+            if node is None or is_null(node) or not (text := explain_replacement_by_groups(run, key)):
+                continue
+            # `find_replaced_by_groups` reports the scenario's own overrides.
+            is_own = key in origin.history.overridden and explain_replacement_by_groups(scenario, key)
+            if not is_own or format_node(node) != format_node(find_yaml_node_or_ancestor(origin.tree, key)):
+                yield build_error_at_location(node.location, ".".join(key), f"{format_node(node)} {text}")
+
+
+def _find_axes_replaced_by_groups(
+    scenario: Scenario, runs: Sequence[Scenario], command: Command | None, axes: Mapping[str, Sequence[Any]] | None
+) -> Iterator[Problem]:
+    """Yield the keys that tuning, a search or a phase diagram varies, and that every group of clients sets itself."""
+    origin = _get_origin(scenario)
+    grids: dict[tuple[str, ...], Mapping[str, Sequence[Any]]] = {("groups",): axes or {}}
+    if scenario.tune is not None and command in (None, "compare"):
+        grids["tune", "trials"] = {key: [value] for key, value in scenario.tune.trials.items()}
+        if axes is None:
+            grids["tune", "grid"] = scenario.tune.grid
+            grids |= {("tune", "entries", name): grid for name, grid in scenario.tune.entries.items()}
+    if origin.search is not None and command in (None, "sweep"):
+        grids[("sweep",)] = {key: [yaml_node_to_python_value(node)] for key, node in origin.search.values_to_validate}
+    grouped = [run for run in runs if run.groups]
+    for section, grid in grids.items() if grouped else ():
+        for key, values in grid.items():
+            location = find_yaml_node_or_ancestor(origin.tree, (*section, key)).location
+            nodes = (python_value_to_yaml_node(value, location) for value in values)
+            leaves = {leaf for node in nodes for leaf in list_leaves(node, tuple(key.split(".")))}
+            for leaf, run in product(sorted(leaves), grouped):
+                if text := explain_replacement_by_groups(run, leaf):
+                    yield build_error_at_location(location, ".".join(leaf), f"varying it {text}")
+
+
+def _find_idle_removals(runs: Sequence[Scenario]) -> Iterator[Problem]:
+    # An axis such as `groups.extra: [null, {size: 2}]` compares runs with and without a group.
+    used = {f"groups.{name}" for run in runs for name in run.groups or ()}
+    for origin in map(_get_origin, runs):
+        yield from (
+            one for one in find_null_groups(origin.tree, origin.history, overridden=True) if one.key not in used
+        )
 
 
 def _find_ignored_sections(scenario: Scenario, command: Command | None) -> Iterator[Problem]:

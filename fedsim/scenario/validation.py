@@ -289,6 +289,8 @@ def _suggest_for_unknown_key(
 
     The key may be misspelled, belong to another `kind` or `name` of this section, or belong to another section.
     """
+    if name == "extends" and not path:
+        return "; `extends` works only at the top of a scenario file, not as an override"
     if (spelling := resolve_field_name(name, known)) != name:
         return f"; it is another spelling of {spelling!r}, which is also given"
     choices = [tag for tag, cls in others.items() if name in get_config_keys(cls)]

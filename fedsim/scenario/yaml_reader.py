@@ -120,7 +120,7 @@ class _YamlTreeBuilder:
         try:
             self._process_parser_events(yaml.parse(text, Loader=yaml.CSafeLoader))
         except yaml.MarkedYAMLError as error:
-            self._report_syntax_error(error)
+            self._report_syntax_error(error, text)
             complete = False
         except _StopYamlParsing:
             complete = False
@@ -281,7 +281,7 @@ class _YamlTreeBuilder:
         )
         return None
 
-    def _report_syntax_error(self, error: yaml.MarkedYAMLError) -> None:
+    def _report_syntax_error(self, error: yaml.MarkedYAMLError, text: str) -> None:
         problem = str(error.problem or error)
         mark, start = error.problem_mark, error.context_mark
         # For these errors, the start of the key or quote is more useful than the place where the parser gave up.
@@ -290,6 +290,11 @@ class _YamlTreeBuilder:
         location = SourceLocation(self.file, mark.line + 1, mark.column + 1) if mark else SourceLocation(self.file)
         if "nesting" in problem:  # Newer parsers have their own depth limit, which they can reach before ours.
             self._report_problem(location, f"values are nested more than {MAX_DEPTH} deep")
+            return
+        line = "".join(text.splitlines()[location.line - 1 : location.line])
+        if line[: location.column].endswith("${"):
+            advice = 'inside { } or [ ], a value with ${...} needs quotes, as in {rounds: "${rounds}"}'
+            self._report_problem(location, f"not valid YAML: {advice}")
             return
         opened = f"; it starts in line {start.line + 1}" if start and mark and start.line != mark.line else ""
         self._report_problem(location, f"not valid YAML: {_explain_syntax_error(problem, error.context)}{opened}")

@@ -100,6 +100,11 @@ def find_yaml_node_or_ancestor(node: Node, path: Sequence[str]) -> Node:
     return node
 
 
+def is_null(node: Node) -> bool:
+    """Return whether a value is null or was left empty."""
+    return isinstance(node, ScalarNode) and node.value is None
+
+
 def is_unparsable_yaml_value(node: Node) -> bool:
     """Return whether a node of a parsed scenario is the placeholder for a YAML value that could not be parsed."""
     return isinstance(node, ScalarNode) and isinstance(node.value, UnparsableYamlValue)

@@ -1,6 +1,7 @@
 """The section `groups`: members, availability, identity, errors and results."""
 
 import json
+import pickle
 import re
 from dataclasses import replace
 
@@ -13,6 +14,7 @@ from fedsim.cli import main
 from fedsim.core import EvaluationHook, ScenarioError
 from fedsim.engine.experiment import build_experiment
 from fedsim.metrics import registry
+from fedsim.participation.schedules.file import write_schedule
 from fedsim.scenario import dump, expand_sweep, from_dict, load, scenario_hash
 from tests.personal.scenarios import read_metric, run_file
 
@@ -72,6 +74,84 @@ def test_sizes_shares_and_lists_mix_and_the_rest_comes_from_the_top():
     assert experiment.clock.steps_per_s.tolist() == [9, 1, 9, 9, 9, 9, 9, 7, 9, 9]
     assert experiment.population.probabilities.tolist() == [0.4, 0.1, *[0.4] * 5, 0.7, 0.4, 0.4]
     assert experiment.population.steps.tolist() == [3, 3, 3, 3, 3, 3, 5, 3, 5, 5]
+
+
+def replay(process, members):
+    """Return the cohorts of a run in which only one group takes part."""
+    return list_cohorts(groups={"a": {"clients": members, "participation": process}, "b": {"joins_at": 99}})
+
+
+def write_matrix(clients, header="client,r1,r2\n"):
+    return header + "".join(f"{k},{int(k < 4)},{int(k > 4)}\n" for k in clients)
+
+
+TRACE = {"kind": "trace", "round_s": 1}
+MATRIX = {"kind": "schedule"}
+
+
+@pytest.mark.parametrize("members", [[2, 3, 4, 5], [5, 2, 4, 3]])
+@pytest.mark.parametrize(
+    ("process", "text"),
+    [
+        (TRACE, "client,start_s,end_s\n2,0,1\n3,0,1\n5,1,2\n9,0,2\n"),
+        (MATRIX, write_matrix([5, 3, 2, 4])),
+        (MATRIX, write_matrix([5, 3, 2, 4], "client,1,2\n")),
+        (MATRIX, write_matrix([5, 3, 9, 2, 4])),
+        (MATRIX, write_matrix(reversed(range(10)))),
+        (MATRIX, "1,0\n" * 4 + "0,0\n" + "0,1\n" * 5),
+    ],
+)
+def test_a_groups_file_refers_to_the_whole_run(process, text, members, tmp_path):
+    (tmp_path / "f.csv").write_text(text)
+    assert replay(process | {"file": tmp_path / "f.csv"}, members)[:3] == [[2, 3], [5], [2, 3]]
+
+
+def test_saved_schedules_device_files_and_graphs_refer_to_the_whole_run(tmp_path):
+    write_schedule(tmp_path / "s.npz", build(participation=MARKOV).process, 12)
+    devices = {k: {"active": [k], "inactive": [k + 0.5], "finish_time": 10} for k in range(10)}
+    (tmp_path / "devices").write_bytes(pickle.dumps(devices))
+    for process in (MATRIX | {"file": tmp_path / "s.npz"}, TRACE | {"file": tmp_path / "devices"}):
+        expected = [sorted({7, 2, 3} & {*cohort}) for cohort in list_cohorts(participation=process)]
+        assert replay(process, [7, 2, 3]) == expected
+    (tmp_path / "edges.csv").write_text("2,7\n7,3\n3,9\n")
+    from_file, inline = (
+        replay({"kind": "walk", "topology": {"kind": "edges", **edges}}, [7, 2, 3])
+        for edges in ({"path": tmp_path / "edges.csv"}, {"pairs": [[1, 0], [0, 2]]})
+    )
+    assert from_file == inline
+
+
+@pytest.mark.parametrize(
+    ("process", "text"), [(TRACE, "client,start_s,end_s\n0,0,1\n1,0,1\n2,0,1\n"), (MATRIX, write_matrix(range(3)))]
+)
+def test_only_the_kind_groups_numbers_a_file_locally(process, text, tmp_path):
+    (tmp_path / "f.csv").write_text(text)
+    process = process | {"file": tmp_path / "f.csv"}
+    groups = [{"size": 7, "joins_at": 99, "process": "full"}, {"process": process}]
+    assert list_cohorts(participation={"kind": "groups", "groups": groups})[0] == [7, 8, 9]
+    with pytest.raises(ScenarioError, match=r"groups\.a\.participation\.file"):
+        replay(process, [7, 8, 9])
+
+
+@pytest.mark.parametrize(
+    ("text", "option", "code", "hint"),
+    [
+        ("groups:\n  hospitals: {size: 1}\n  tablets:", "seed=1", 2, "`tablets: {}`"),
+        ("groups: {hospitals: null}", "groups.phone=null", 0, "'phones'?"),
+        ("", "groups.phone.client.local_steps=1", 2, "'phones'?"),
+        ("", "groups.phone.participation.probabilities=1", 2, "'phones'?"),
+        ("evaluate: {every: ${rounds}}", "seed=1", 2, '"${rounds}"'),
+        ("", "evaluate={every: ${rounds}}", 2, '"${rounds}"'),
+        ("", "extends=base.yaml", 2, "scenario file"),
+        ("seeds: [1, 2]", "seed=7", 0, "seed: warning: 7"),
+    ],
+)
+def test_validate_explains_a_slip_in_one_line(text, option, code, hint, tmp_path, capsys, caplog):
+    (tmp_path / "base.yaml").write_text(yaml.safe_dump(BASE | {"groups": FLEET, "client": {}}))
+    (tmp_path / "s.yaml").write_text(f"extends: base.yaml\n{text}\n")
+    assert main(["validate", str(tmp_path / "s.yaml"), "--set", option]) == code
+    (line,) = {*capsys.readouterr().err.splitlines(), *caplog.messages}
+    assert hint in line
 
 
 def test_the_order_counts_and_is_saved(tmp_path):

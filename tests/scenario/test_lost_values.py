@@ -14,6 +14,7 @@ import pytest
 from fedsim.scenario import expand_sweep, find_warnings, from_dict, override, to_mapping
 from fedsim.scenario.lost_values import find_lost_values, list_expected_losses
 from fedsim.study.compare import plan_comparison
+from fedsim.study.search.tuning_options import read_tuning_request
 
 BASE = {
     "name": "x",
@@ -206,6 +207,45 @@ def test_axis_that_every_group_replaces_is_reported(section, command):
     scenario = from_dict(BASE | {"groups": groups, section: {"client.local_steps": [7]}})
     assert [warning.key for warning in find_lost_values(scenario, command)] == ["client.local_steps"]
     assert not find_lost_values(override(scenario, ["groups.b.client=null"]), command)
+
+
+OWN = {"participation": "full", "client": {"local_steps": 2}, "devices": {"steps_per_s": 5}}
+GROUPED = BASE | {"groups": {"a": {"size": 2, **OWN}, "b": OWN}}
+
+
+@pytest.mark.parametrize(
+    ("key", "default"),
+    [("participation", "full"), ("client.local_steps", 1), ("client.local_epochs", 1), ("devices.steps_per_s", 100)],
+)
+def test_a_default_that_every_group_replaces_is_reported_on_every_route(key, default):
+    studies = [
+        {"compare": ["fedavg", {"name": "x", key: default}]},
+        {"across": {key: [default]}},
+        {"sweep": {key: [default]}},
+        {"tune": {"grid": {key: [default]}}},
+        {"tune": {"budget": 8, "entries": {"fedavg": {key: [default]}}}},
+    ]
+    found = [find_warnings(from_dict(GROUPED | study)) for study in studies]
+    found.append(find_warnings(from_dict(GROUPED, [(key, default)])))
+    found += [find_lost_values(from_dict(GROUPED), command, {key: [default]}) for command in ("phase", "compare")]
+    assert [[one.key.removesuffix(".kind") for one in warnings] for warnings in found] == [[key]] * len(found)
+
+
+def test_overrides_that_groups_respect_get_no_warning():
+    across = {"participation.select.size": [2, 3], "groups.c": [None, {"size": 1}]}
+    assert not list(
+        find_warnings(from_dict(GROUPED | {"across": across}, ["client.local_steps=null", "groups.a=null"]))
+    )
+    assert not list(find_warnings(from_dict(to_mapping(from_dict(GROUPED)))))
+
+
+def test_tuning_flags_report_the_overrides_that_they_replace(caplog):
+    study = {"tune": {"grid": {"client.momentum": [0, 0.5]}}}
+    scenario = from_dict(BASE | study, ["tune.grid.client.lr=[1, 2]", "tune.seeds=3"])
+    read_tuning_request(scenario, ["client.lr=1,2"])
+    assert not caplog.messages
+    read_tuning_request(scenario, ["client.lr=3,4"], 2)
+    assert [message.split(":")[0] for message in caplog.messages] == ["tune.grid.client.lr", "tune.seeds"]
 
 
 def test_set_reaches_keys_that_contain_dots():

@@ -5,6 +5,7 @@ import json
 import numpy as np
 import pytest
 
+import fedsim
 from fedsim.metrics import Notice, RolledBack, RoundDone
 from fedsim.metrics.event_json import event_to_json
 from fedsim.service.app import create_app
@@ -297,3 +298,23 @@ def test_unavailable_store_is_503(client: Client, store: Store) -> None:
     for path in ("/api/runs", "/healthz", "/metrics", "/api/runs/a"):
         answer = client.get(path)
         assert (answer.status_code, "store" in answer.json()["detail"]) == (503, True)
+
+
+@pytest.mark.slow
+def test_each_group_of_clients_has_its_curves(client, tmp_path):
+    scenario = {
+        "name": "fleet",
+        "rounds": 2,
+        "data": {"dataset": "digits", "clients": 4},
+        "model": "linear",
+        "engine": "serial",
+        "groups": {"wards": {"size": 1}, "phones": {"joins_at": 2}},
+        "evaluate": {"clients": "all"},
+        "metrics": {"store": str(tmp_path / "runs" / "fedsim.db")},
+    }
+    final = fedsim.run(scenario, out=tmp_path / "run").summary["final"]
+    names = [f"group_{kind}.{name}" for kind in ("participation", "weight", "accuracy") for name in scenario["groups"]]
+    (row,) = client.get("/api/runs").json()
+    assert set(names) <= set(client.get(f"/api/runs/{row['id']}").json()["metrics"])
+    curves = client.get(f"/api/runs/{row['id']}/series", params={"metric": names}).json()
+    assert [curves[name]["value"][-1] for name in names] == pytest.approx([final[name] for name in names])

@@ -55,6 +55,10 @@ def _print_findings(scenario: Scenario, *, show: bool) -> None:
         typer.echo(str(note))
     for warning in find_warnings(scenario):
         typer.echo(str(warning), err=True)
+    if scenario.seeds or scenario.compare or scenario.across or (scenario.origin and scenario.origin.variants):
+        from fedsim.study.seeds import choose_seeds, warn_of_unused_seeds
+
+        warn_of_unused_seeds(scenario, choose_seeds(scenario))
 
 
 def _check_tuning(scenario: Scenario) -> None:

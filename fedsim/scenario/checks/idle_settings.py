@@ -19,13 +19,16 @@ from fedsim.participation.distributions import TwoLevelProbabilities
 from fedsim.participation.held_out_clients import draw_held_out_clients
 from fedsim.participation.membership import GroupMembers, compute_boundaries
 from fedsim.participation.modulations.staircase import Staircase
+from fedsim.participation.named_groups import GroupDevices
 from fedsim.participation.processes.groups import Groups
 from fedsim.participation.speeds import TwoSpeeds
+from fedsim.scenario.changes import is_overridden
 from fedsim.scenario.checks.features import Key
 from fedsim.scenario.checks.needs import walk_availability, walk_configs
 from fedsim.scenario.checks.robustness import list_row_counts
 from fedsim.scenario.checks.triggers import ProblemIterator
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario
+from fedsim.scenario.yaml_tree import find_yaml_node_or_ancestor, is_null
 from fedsim.strategies.clusters.clustered import Clustered
 from fedsim.strategies.corrections.amplified_scaffold import AmplifiedScaffold
 from fedsim.strategies.peers.asynchronous_gossip import AsynchronousGossip, ConstantMessageDelay, UniformMessageDelay
@@ -61,20 +64,45 @@ def count_most_steps(scenario: Scenario) -> int | None:
     return max(steps) if all(steps) else None
 
 
+def explain_replacement_by_groups(scenario: Scenario, key: Key) -> str | None:
+    """Return a warning if every group replaces this top-level key."""
+    groups = (scenario.groups or {}).values()
+    text = "has no effect, because every group has its own"
+    match key:
+        case ("participation", *inner) if inner[:1] not in (["select"], ["modulate"]):
+            is_replaced = all(group.participation for group in groups)
+            text += "; set `groups.NAME.participation`, or sample among all groups with `participation.select`"
+        case ("client", "local_steps" | "local_epochs"):
+            is_replaced = all(any(group.length) for group in groups)
+        case ("devices", speed, *_):
+            is_replaced = all(speed in group.speeds for group in groups)
+        case _:
+            return None
+    return text if groups and is_replaced else None
+
+
 def find_replaced_by_groups(scenario: Scenario) -> ProblemIterator:
     """Yield (key path, warning) for each top-level setting that every group replaces."""
-    groups, text = list((scenario.groups or {}).values()), "has no effect, because every group has its own"
-    if not groups:
+    if not scenario.groups:
         return
-    if scenario.participation.kind != "full" and all(group.participation for group in groups):
-        yield ("participation", "kind"), f"{text}; to sample among all groups, use `participation.select`"
-    for key in ("local_steps", "local_epochs"):
-        is_set = getattr(scenario.client, key) not in (None, scenario.client.work.default_steps)
-        if is_set and all(any(group.length) for group in groups):
-            yield ("client", key), text
-    for key in groups[0].speeds if scenario.devices else ():
-        if getattr(scenario.devices, key) != getattr(Devices, key) and all(key in group.speeds for group in groups):
-            yield ("devices", key), text
+    defaults = {
+        ("participation", "kind"): "full",
+        ("client", "local_steps"): scenario.client.work.default_steps,
+        ("client", "local_epochs"): None,
+        **{("devices", speed.name): getattr(Devices, speed.name) for speed in fields(GroupDevices)},
+    }
+    origin = scenario.origin
+    for path, default in defaults.items():
+        value = getattr(getattr(scenario, path[0]), path[1], None)
+        # A stored scenario lists every default, so only an override shows that someone chose it.
+        is_chosen = (
+            origin is not None
+            and value is not None
+            and is_overridden(path, origin.history.overridden)
+            and not is_null(find_yaml_node_or_ancestor(origin.tree, path))
+        )
+        if (is_chosen or value not in (None, default)) and (text := explain_replacement_by_groups(scenario, path)):
+            yield path, text
 
 
 def _list_first_rounds(config: object) -> dict[str, int]:

@@ -139,7 +139,6 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
     yield from ((("strategy", key), text) for key, text in _find_ineffective_strategy_options(rule))
     yield from _find_server_type_warnings(scenario)
     yield from _find_idle_settings(scenario)
-    yield from find_replaced_by_groups(scenario)
 
 
 def _find_idle_settings(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
@@ -259,7 +258,7 @@ def find_setting_warnings(scenario: Scenario, *, single_run: bool = False) -> It
     if scenario.origin is None:
         return
     empty_run = explain_missing_participants(scenario)
-    notices = list(_find_ineffective_options(scenario))
+    notices = [*_find_ineffective_options(scenario), *find_replaced_by_groups(scenario)]
     notices += _warn_if_sweep_is_ignored(scenario) if single_run else _find_ineffective_compare_options(scenario)
     if isinstance(scenario.data, Table):
         in_table = scenario.data.find_warnings_in(scenario.folder, scenario.seed, scenario.loss_target_kind)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import prod
@@ -12,6 +13,7 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.registry import explain_unrankable_metric
 from fedsim.scenario import Scenario, convert_to_yaml_value, parse_yaml_text
 from fedsim.scenario.across import parse_axes
+from fedsim.scenario.changes import is_overridden
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.error_messages import did_you_mean, format_value
 from fedsim.scenario.raw_scenario import build_error_at_location
@@ -26,6 +28,8 @@ from fedsim.scenario.yaml_tree import (
     find_yaml_node_or_ancestor,
 )
 from fedsim.study.strategy_lists import get_compared_methods_by_label
+
+log = logging.getLogger(__name__)
 
 RATES = ("client.lr", "strategy.server_lr")
 CandidateValues = Mapping[str, tuple[Any, ...]]
@@ -155,8 +159,20 @@ def read_tuning_request(
     _check_flags(count, metric)
     given = HyperparameterTuningOptions.from_options(tune)
     section = replace(section, grid=given.axes if given else section.grid, seeds=count, metric=metric or section.metric)
+    _warn_of_replaced_overrides(scenario, scenario.tune, section)
     request = request_from_section(scenario, section, "tune")
     return replace(request, locations={**request.locations, **dict.fromkeys(given.axes if given else ())})
+
+
+def _warn_of_replaced_overrides(scenario: Scenario, written: Tuning, used: Tuning) -> None:
+    def check(path: tuple[str, ...], old: object, new: object, flag: str) -> None:
+        if old not in (None, new) and scenario.origin and is_overridden(path, scenario.origin.history.overridden):
+            log.warning("%s: warning: %s has no effect: it is replaced by %s", ".".join(path), old, flag)
+
+    for key, values in written.grid.items():
+        check(("tune", "grid", key), list(values), list(used.grid.get(key, ())), "--tune")
+    check(("tune", "seeds"), written.seeds, used.seeds, "--tune-seeds")
+    check(("tune", "metric"), written.metric, used.metric, "--tune-metric")
 
 
 def request_from_section(
