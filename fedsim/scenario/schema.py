@@ -10,6 +10,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
+from fedsim.core.config.explicit_keys import get_presets
 from fedsim.core.config.key_aliases import ALIASES, resolve_field_name
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
@@ -20,6 +21,7 @@ from fedsim.scenario.config_types import (
     ValuesAllowedForKey,
     get_config_keys,
     get_docstring_summary_line,
+    get_keys_under_preset,
     get_values_allowed_by_annotation,
     read_field_docstrings,
 )
@@ -171,6 +173,10 @@ def _build_config_class_schema(
                 get_values_allowed_by_annotation(key.annotation), definitions, plugin_classes
             )
         )
+        for preset in get_presets(cls):
+            if (annotation := get_keys_under_preset(cls, preset)[name].annotation) != key.annotation:
+                allowed = get_values_allowed_by_annotation(annotation)
+                schema["anyOf"].append(_build_schema_for_omitted_kind(allowed, definitions, plugin_classes))
         properties[name] = _add_description_and_default(
             schema, texts.get(name), key, required=key.required or name == tag
         )

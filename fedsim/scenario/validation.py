@@ -28,6 +28,7 @@ from fedsim.scenario.config_types import (
     ConfigKeySpec,
     ValuesAllowedForKey,
     get_config_keys,
+    get_keys_under_preset,
     get_values_allowed_by_annotation,
 )
 from fedsim.scenario.count_limits import check_count_limits
@@ -163,7 +164,7 @@ def validate_config(
     others: Mapping[str, type],
 ) -> Any:
     """Build a config object from a parsed YAML mapping. Return INVALID after reporting errors if it is invalid."""
-    known = get_config_keys(cls)
+    known = get_keys_under_preset(cls, getattr(find_yaml_node_or_ancestor(node, ("preset",)), "value", None))
     # Only the options of built-in components must be finite.
     if issubclass(cls, PluginConfig) or not cls.__module__.startswith("fedsim."):
         known = {

@@ -209,3 +209,18 @@ def test_warning_counts_the_rounds_before_a_resume(run, caplog):
     caplog.clear()
     fedsim.resume(half.run.folder, rounds=2)
     assert "50%" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "overrides", "kind"),
+    [
+        ({"preset": "churn", "topology": {"degree": 2}}, [], "sampled"),
+        ({"preset": "churn"}, ["strategy.topology.degree=2"], "sampled"),
+        ({"topology": {"degree": 2}}, ["strategy.preset=churn"], "sampled"),
+        ({"preset": "churn", "topology": {"degree": 2}}, ["strategy.topology.kind=sampled"], "sampled"),
+        ({"preset": "churn", "topology": "regular"}, ["strategy.topology.degree=2"], "regular"),
+    ],
+)
+def test_topology_without_a_kind_has_that_of_the_preset(options, overrides, kind):
+    topology = from_dict(CHURN | {"strategy": {"name": "gossip", **options}}, overrides).strategy.topology
+    assert (topology.kind, topology.degree) == (kind, 2)
