@@ -173,10 +173,16 @@ def _add_variance_correction_weights(rows: SparseMixingMatrix, target: VarianceT
     return replace(rows, targets=targets)
 
 
-def compute_spectral_gap(window: Sequence[SparseMixingMatrix], num_clients: int) -> float:
-    """Return 1 - |lambda_2|^(1/T) for the product of T mixing matrices; 0 for none, or a disconnected graph."""
+def compute_spectral_gap(window: Sequence[SparseMixingMatrix], num_clients: int, *, rescale: bool = True) -> float:
+    """Return 1 - |lambda_2|^(1/T) for the product of T mixing matrices; 0 for none, or a disconnected graph.
+
+    Runs that began before release 0.7 keep `rescale=False`, where rounding hides a lambda_2 below about 1e-16.
+    """
     if not window or num_clients < 2:
         return 0.0 if num_clients > 1 else 1.0
+    if num_clients <= DENSE and rescale:
+        gap = 1.0 - _compute_dense_mixing_rate(window, num_clients)
+        return 0.0 if gap < 1e-13 else gap
     if num_clients <= DENSE:
         return float(1.0 - _compute_second_eigenvalue(window, num_clients) ** (1.0 / len(window)))
     from fedsim.strategies.peers.spectral_gap import compute_mixing_rate
@@ -184,6 +190,21 @@ def compute_spectral_gap(window: Sequence[SparseMixingMatrix], num_clients: int)
     gap = 1.0 - compute_mixing_rate([step.to_sparse(num_clients) for step in window])
     # The last digits of an iterative solver depend on the number of threads.
     return 0.0 if gap < 1e-13 else float(f"{gap:.5g}")
+
+
+def _compute_dense_mixing_rate(window: Sequence[SparseMixingMatrix], num_clients: int) -> float:
+    """Return |lambda_2|^(1/T). Centering and rescaling after each step keep the disagreement above rounding errors."""
+    product, rate = np.eye(num_clients), 1.0
+    for step in window:
+        product = step.to_dense(num_clients) @ product
+        product -= product.mean(axis=0)
+        scale = float(np.abs(product).max())
+        # This step has reached exact consensus.
+        if scale < 1e-12:
+            return 0.0
+        product /= scale
+        rate *= scale ** (1 / len(window))
+    return rate * float(np.abs(np.linalg.eigvals(product)).max() ** (1 / len(window)))
 
 
 def _compute_second_eigenvalue(window: Sequence[SparseMixingMatrix], num_clients: int) -> float:

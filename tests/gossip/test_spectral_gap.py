@@ -1,13 +1,15 @@
-"""The spectral gap of graphs that are too large for a dense solver."""
+"""The spectral gap of large graphs, and of those that mix faster than float64 resolves."""
 
 import numpy as np
 import pytest
 
 from fedsim.core import EnvironmentInfo
+from fedsim.engine.experiment.components import Experiment
 from fedsim.graphs import topology
 from fedsim.strategies.gossip import Gossip
 from fedsim.strategies.peers import mixing_matrix
 from fedsim.strategies.peers.mixing_matrix import compute_spectral_gap
+from tests.gossip.test_churn import CHURN
 
 RULES = {
     "path": Gossip(topology=topology.PathGraph()),
@@ -45,3 +47,25 @@ def test_sparse_solvers_equal_the_dense_one(name, monkeypatch):
 def test_gap_is_zero_with_an_absent_client_and_one_at_exact_consensus():
     assert compute_spectral_gap(build_window(RULES["regular"], 300, absent=1), 300) == 0
     assert compute_spectral_gap(build_window(RULES["one peer"], 512), 512) == 1
+
+
+@pytest.mark.parametrize("rate", [1, 0.999, 0.9, 0.1])
+@pytest.mark.parametrize("rounds", [10, 500])
+def test_gap_of_a_small_complete_graph_is_its_consensus_rate(rate, rounds):
+    window = build_window(Gossip(topology=topology.Complete(), consensus_lr=rate), 20)[:1] * rounds
+    assert compute_spectral_gap(window, 20) == pytest.approx(rate, abs=1e-12)
+
+
+def test_small_graph_has_exact_extremes():
+    assert compute_spectral_gap(build_window(RULES["regular"], 20, absent=1), 20) == 0
+    assert compute_spectral_gap(build_window(RULES["one peer"], 16), 16) == 1
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_only_a_stored_run_keeps_the_rounding_noise(is_stored, run, monkeypatch):
+    monkeypatch.setattr(Experiment, "began_before_format", lambda self, version: is_stored and version > 5)
+    strategy = {"name": "gossip", "topology": "complete", "consensus_lr": 0.999}
+    *_, gap = run(CHURN | {"strategy": strategy, "participation": {"kind": "full"}}).read("spectral_gap").values()
+    window = build_window(Gossip(topology=topology.Complete(), consensus_lr=0.999), 12)
+    assert gap == compute_spectral_gap(window, 12, rescale=not is_stored)
+    assert (gap == pytest.approx(0.999)) != is_stored

@@ -188,7 +188,8 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         vectors = {**build_node_vectors(replies, graph)}
         # In the first rounds, the window still starts with empty rows.
         window = self.progress.window[-round:] if round else ()
-        if window and np.isfinite(gap := compute_spectral_gap(window, count)):
+        rescale = not experiment.began_before_format(6)
+        if window and np.isfinite(gap := compute_spectral_gap(window, count, rescale=rescale)):
             values["spectral_gap"] = gap
         self.mean_is_finite = bool(np.isfinite(values["consensus_distance"]))
         mean = np.array(replies[0].arrays.get("mean model", ()), np.float32)
