@@ -7,27 +7,30 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from itertools import islice, pairwise
 from pathlib import Path
 
+import numpy as np
+
 from fedsim.core.client_names import UNKNOWN, ClientNames, parse_whole_number
-from fedsim.graphs.edge_list import HEADERS, NUMBER_START
+from fedsim.graphs.edge_columns import find_ends, find_named_ends, has_values, is_client, list_names
+from fedsim.graphs.edge_list import NUMBER_START
 from fedsim.tabular.cells import read_cells
 from fedsim.tabular.decoding import decode, read_bytes
 from fedsim.tabular.errors import ReadError
-from fedsim.tabular.formats import TableFormatOptions, list_table_format_candidates
+from fedsim.tabular.formats import TableFormatCandidate, TableFormatOptions, list_table_format_candidates
 from fedsim.tabular.header import SAMPLE_ROWS, drop_trailing_empty_cells, normalize_column_name
-from fedsim.tabular.row_readers import ANY_DELIMITER, Record, is_blank_row
+from fedsim.tabular.numbers import normalize_number_text
+from fedsim.tabular.row_readers import ANY_DELIMITER, LINE, Record, is_blank_row, iterate_text_records
 from fedsim.tabular.skipped_rows import warn_about_reading, warn_once
 
-ENDS = (*HEADERS, ("sender", "receiver"), ("i", "j"), ("node1", "node2"), ("id1", "id2"))
-TIME = ("time", "t", "times", "timestamp", "contacttime", "start", "starts", "starttime", "datetime", "date")
-END_TIME = ("end", "ends", "endtime")
-DIRECTION = ("type", "directed")
-"""Column names as `normalize_column_name` gives them, in order of preference. `times` is `time_s`."""
+_GML_START = r"(?m)^[ \t]*graph(?:\s|#.*)*+\["
+_COMMENT = re.compile(r"\s*[#%]+\s*(?:\w+:)?")
+"""The start of a comment, with a label such as `Columns:`."""
 _FORMATS = {
     "GraphML": rb"<graphml\b",
-    "GML": rb"(?m)^\s*graph\s*\[\s*\w+\s+[^=\s]",
+    "GML": _GML_START.encode() + rb"(?:\s|#.*)*+\w+\s+[^=\s]",
     "GEXF": rb"<gexf\b",
     "DOT": rb"(?m)^\s*(strict +)?(di)?graph\b[^\n,;]*\{",
     "Pajek": rb"(?mi)^\*vertices +[0-9]",
@@ -61,48 +64,76 @@ class EdgeTable:
 def read_edge_table(path: Path, num_clients: int, names: ClientNames, *, has_times: bool) -> EdgeTable | None:
     """Read a graph file, or return None if it is a plain list of pairs."""
     content = read_bytes(path)
-    if format := next((name for name, pattern in _FORMATS.items() if re.search(pattern, content[:4096])), None):
+    # Without a byte order mark and zero bytes, ASCII reads the same in all Unicode encodings.
+    head = content[:16384].replace(b"\0", b"").lstrip(b"\xef\xbb\xbf\xfe\xff")
+    if format := next((name for name, pattern in _FORMATS.items() if re.search(pattern, head)), None):
         return _read_with_networkx(path, content, format, num_clients, names)
-    for candidate in list_table_format_candidates(path):
+    candidates = list_table_format_candidates(path)
+    spaced = list_table_format_candidates(path, TableFormatOptions(delimiter=ANY_DELIMITER))[0]
+    for candidate in (*candidates, spaced):
+        with suppress(ReadError):
+            if table := _read_below_commented_header(path, candidate, names):
+                return table
+    for candidate in candidates:
         sample: list[Record] = []
         # With a wrong delimiter, quotes may seem unbalanced.
         with suppress(ReadError):
             sample += (row for row in islice(candidate.records(), SAMPLE_ROWS) if not is_blank_row(row[1]))
         for (_, header), (_, first) in pairwise(sample):
-            if ends := _find_ends(header, first, names):
+            if ends := find_ends(header, first, names):
                 cells = read_cells(path, [header[k].strip() for k in ends])
                 if cells.skipped:
                     warn_once(path, cells.skipped)
                 columns = map(cells.get_column, range(len(cells.names)))
                 rows = list(zip(cells.lines.tolist(), map(list, zip(*columns, strict=True)), strict=True))
-                return _build_table(cells.names, rows, _find_ends(cells.names, first, names) or ends)
-    spaced = list_table_format_candidates(path, TableFormatOptions(delimiter=ANY_DELIMITER))[0]
+                return _build_table(cells.names, rows, find_ends(cells.names, first, names) or ends)
     rows = [(line, drop_trailing_empty_cells(row)) for line, row in spaced.records() if not is_blank_row(row)]
     rows = [(line, row) for line, row in rows if not row[0].startswith("%")]
     for start, ((_, header), (_, first)) in enumerate(pairwise(rows[:SAMPLE_ROWS]), 1):
-        if len(header) == len(first) and (ends := _find_ends(header, first, names)):
+        if len(header) == len(first) and (ends := find_ends(header, first, names)):
             return _build_table(header, rows[start:], ends)
+    _reject_unusable_header(path, rows, names, has_times=has_times)
     return _guess_contact_columns(path, rows, num_clients) if has_times and rows and len(rows[0][1]) > 2 else None
 
 
-def _find_ends(header: Sequence[str], first: Sequence[str], names: ClientNames) -> list[int] | None:
-    """Return the columns of the source and the target, if this is a header with further columns."""
-    keys = list(map(normalize_column_name, header))
-    if sum(map(bool, keys)) < 3:
+def _read_below_commented_header(path: Path, candidate: TableFormatCandidate, names: ClientNames) -> EdgeTable | None:
+    """Read a table whose columns are named in a leading comment, such as `# source target time`."""
+    if candidate.delimiter is None:
         return None
-    for ends in ENDS:
-        if set(ends) <= set(keys):
-            return [keys.index(name) for name in ends]
-
-    def is_client(cell: str) -> bool:
-        return parse_whole_number(cell) is not None or names.find_by_name([cell]) != [UNKNOWN]
-
-    others = [k for k, key in enumerate(keys) if key not in (*TIME, *END_TIME, *DIRECTION, "weight")]
-    if len(header) != len(first) or len(others) < 2 or any(map(is_client, header)):
+    rows = ((line, row) for line, row in candidate.records() if not (is_blank_row(row) or _COMMENT.match(row[0])))
+    start, first = next(rows, (0, []))
+    if len(first) < 3 or not has_values(first, names):
         return None
-    # Of three columns of numbers, any two could be the clients.
-    is_clear = not any(NUMBER_START.match(first[k].strip()) for k in others[2:])
-    return others[:2] if is_clear and all(is_client(first[k]) for k in others[:2]) else None
+    comments = [_COMMENT.sub("", line[0], count=1) for line in islice(LINE.finditer(candidate.text), start - 1)]
+    for comment in reversed(comments):
+        for _, header in iterate_text_records(comment, candidate.delimiter, path):
+            ends = find_named_ends(header, names)
+            # `# from Monday to Friday` is no header.
+            if ends and len(header) == len(first) and abs(ends[0] - ends[1]) == 1:
+                return _build_table([name.strip() for name in header], [(start, first), *rows], ends)
+    return None
+
+
+def _reject_unusable_header(path: Path, rows: list[Record], names: ClientNames, *, has_times: bool) -> None:
+    """Raise ReadError for a header that has no rows, or does not show which columns hold the clients."""
+    sample = rows[:SAMPLE_ROWS]
+    start = next((k for k, (_, row) in enumerate(sample) if has_values(row, names)), len(sample))
+    if start == 0:
+        return
+    line, header = rows[start - 1]
+    # The rows are split at spaces, so an edge between `Site A` and `Site B` looks like a header.
+    if not has_times and any(header[0].casefold() in name.casefold().split() for name in names.names or ()):
+        return
+    if start == len(rows):
+        if find_named_ends(header, names) or (has_times and start == 1):
+            raise ReadError(path, f"has the header {list_names(header)}, but no edges; add one row for each", line)
+        return
+    first = rows[start][1]
+    has_more_numbers = all(is_client(cell, names) for cell in first[:2]) and any(map(NUMBER_START.match, first[2:]))
+    if len(header) > 2 and (has_times or has_more_numbers):
+        expected = "time, source and target" if has_times else "source and target"
+        text = f"expected the columns {expected}, and found {list_names(header)}"
+        raise ReadError(path, f"{text}; name the two columns of clients source and target", line)
 
 
 def _build_table(header: Sequence[str], rows: list[Record], ends: Sequence[int]) -> EdgeTable:
@@ -111,21 +142,46 @@ def _build_table(header: Sequence[str], rows: list[Record], ends: Sequence[int])
     return EdgeTable(pairs, {name or f"column {k + 1}": columns[k] for k, name in enumerate(header) if k not in ends})
 
 
+def parse_seconds(cell: str) -> float:
+    """Return a number or an ISO 8601 time as seconds, or else NaN."""
+    point, comma = normalize_number_text(cell, "point"), normalize_number_text(cell, "comma")
+    if number := point or comma:
+        # 1,200 has two meanings.
+        return np.nan if point and comma and "," in cell else float(number)
+    with suppress(ValueError):
+        moment = datetime.fromisoformat(cell)
+        return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+    return np.nan
+
+
+def _measure_span(cells: Sequence[str]) -> float:
+    """Return the seconds between a column's extremes, or -1 if it holds no time."""
+    seconds = [value for value in map(parse_seconds, set(cells)) if np.isfinite(value)]
+    return max(seconds) - min(seconds) if seconds else -1.0
+
+
 def _guess_contact_columns(path: Path, rows: list[Record], num_clients: int) -> EdgeTable:
-    """Read contacts without a header. The time is first, as in SocioPatterns' files, or last, as in SNAP's."""
+    """Read contacts without a header. The time is first, as in SocioPatterns' files, or follows the clients."""
     header = [f"column {k + 1}" for k in range(len(rows[0][1]))]
     time_first = _build_table(["time", *header[1:]], rows, (1, 2))
-    time_last = _build_table([*header[:-1], "time"], rows, (0, 1))
+    spans = [*map(_measure_span, _build_table(header, rows, (0, 1)).columns.values())]
+    # Times spread further than weights and counts, and a contact's start stands before its end.
+    later = next((k for k, span in enumerate(spans, 2) if span >= max(spans) / 4), 2)
+    time_later = _build_table([*header[:later], "time", *header[later + 1 :]], rows, (0, 1))
 
     def count_faults(table: EdgeTable) -> int:
         surplus = max(0, len({label for _, ends in table.rows for label in ends}) - num_clients)
         loops = sum(source == target for _, (source, target) in table.rows)
         return surplus + loops + sum(not NUMBER_START.match(cell) for cell in table.columns["time"])
 
-    advantage = count_faults(time_last) - count_faults(time_first)
-    if advantage == 0:
-        warn_about_reading(path, "its first column is read as the time; add a header such as `time source target`")
-    return time_first if advantage >= 0 else time_last
+    advantage = count_faults(time_later) - count_faults(time_first)
+    if advantage == 0 or len(header) > 3:
+        time, ends = (1, "2 and 3") if advantage >= 0 else (later + 1, "1 and 2")
+        text = f"column {time} is read as the time, and columns {ends} as the clients"
+        warn_about_reading(
+            path, f"{text}; name all columns in a header, with source, target, and time or start and end"
+        )
+    return time_first if advantage >= 0 else time_later
 
 
 def _read_with_networkx(path: Path, content: bytes, format: str, num_clients: int, names: ClientNames) -> EdgeTable:
@@ -135,11 +191,14 @@ def _read_with_networkx(path: Path, content: bytes, format: str, num_clients: in
         raise ReadError(path, f"is a {format} file; convert it to GraphML, for example with networkx.write_graphml")
     try:
         if format == "GraphML":
+            if b"\0" in content[:4]:
+                # A file that was converted to UTF-16 often still declares UTF-8.
+                content = re.sub(r"^<\?xml[^>]*>", "", decode(content, path)).encode()
             graph = nx.read_graphml(io.BytesIO(content))
         else:
             # Many GML files repeat an edge without declaring a multigraph.
-            text = re.sub(r"(?m)^\s*graph\s*\[", r"\g<0> multigraph 1 ", decode(content, path), count=1)
-            graph = nx.parse_gml(text, label=None)
+            text = re.sub(_GML_START, r"\g<0> multigraph 1 ", decode(content, path), count=1)
+            graph = nx.parse_gml(text, label=None)  # type: ignore[call-overload]
     except (nx.NetworkXError, SyntaxError, ValueError, LookupError, TypeError, AttributeError) as error:
         raise ReadError(path, f"cannot be read as {format}: {error}") from None
     by_id = [str(node) for node in graph]
@@ -153,7 +212,8 @@ def _read_with_networkx(path: Path, content: bytes, format: str, num_clients: in
             return 0
         return names.find(naming, num_clients, "names").positions.count(UNKNOWN)
 
-    label_of = dict(zip(graph, min(namings, key=count_unknown), strict=True))
+    labels = min(namings, key=count_unknown)
+    label_of = dict(zip(graph, labels, strict=True))
     # A client always keeps its own model, so a loop adds nothing.
     edges = [(source, target, values) for source, target, values in graph.edges(data=True) if source != target]
     keys = dict.fromkeys(key for *_, values in edges for key in values if key != "id")

@@ -23,6 +23,8 @@ from fedsim.core.contracts import Ids
 if TYPE_CHECKING:
     import networkx as nx
 
+MAX_ISOLATED_FRACTION = 1 / 3 + 1e-9
+"""If more clients have no neighbor in a round, models hardly mix. A mean of thirds may round up."""
 Problems = Iterator[tuple[str, str]]
 ATTEMPTS = 100
 """How many times a random graph is drawn before fedsim reports that it is disconnected."""

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import cached_property
 from pathlib import Path
 
@@ -14,12 +12,12 @@ import numpy.typing as npt
 from fedsim.core import EnvironmentInfo, Problem
 from fedsim.core.client_names import UNKNOWN, ClientIds, ClientMatch, parse_whole_number
 from fedsim.core.contracts import Ids, Vector
+from fedsim.graphs.edge_columns import DIRECTION, END_TIME, TIME, list_names
 from fedsim.graphs.edge_list import look_up_ends, read_edges
-from fedsim.graphs.edge_table import DIRECTION, END_TIME, TIME, EdgeTable, read_edge_table
+from fedsim.graphs.edge_table import EdgeTable, parse_seconds, read_edge_table
 from fedsim.graphs.graph import Graph, build_directed_graph
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
 from fedsim.tabular.header import normalize_column_name
-from fedsim.tabular.numbers import normalize_number_text
 from fedsim.tabular.skipped_rows import warn_about_reading
 
 Mask = npt.NDArray[np.bool_]
@@ -64,6 +62,19 @@ class ListedEdges:
         arcs = list(zip(self.union.senders.tolist(), self.union.receivers.tolist(), strict=True))
         return bool(nx.is_strongly_connected(nx.DiGraph(arcs)))
 
+    @property
+    def is_timed(self) -> bool:
+        """Whether the list spans several rounds."""
+        return bool(self.last.any())
+
+    def to_csv(self) -> str:
+        """Return a file that gives these arcs with `client_ids: positions` and, if they are timed, `round_s: 1`."""
+        columns = {"source": self.senders, "target": self.receivers}
+        if self.is_timed:
+            columns |= {"start": self.first, "end": self.last + 1}
+        rows = [",".join(map(str, row)) + ",Directed\n" for row in zip(*columns.values(), strict=True)]
+        return "".join([",".join(columns), ",type\n", *rows]) if rows else "# no edges\n"
+
     def select_round(self, round: int) -> Graph:
         now = (round - 1) % (self.last.max(initial=0) + 1)
         exists = (self.first <= now) & (now <= self.last)
@@ -78,7 +89,9 @@ def read_listed_edges(
     table = read_edge_table(path, count, names, has_times=round_s is not None)
     time = None if table is None else table.find_column(TIME)
     if round_s is not None and time is None:
-        raise ReadError(path, "has no times; name its columns time, source and target, or remove `round_s`")
+        found = list_names([*table.columns]) if table and table.columns else "nothing"
+        text = f"has no times: expected a column time, timestamp or start, and found {found} beside the clients"
+        raise ReadError(path, f"{text}; name the column of times, or remove `round_s`")
     if table is None:
         return ListedEdges.create(count, read_edges(path, count, names, ids), bool(directed))
     pairs = _find_clients(path, table, world, ids, may_renumber=time is not None or table.nodes is not None)
@@ -88,6 +101,9 @@ def read_listed_edges(
         end = table.find_column(END_TIME)
         rounds = _read_rounds(path, table, time, end, round_s)
         used |= {time, end}
+        if not rounds.any():
+            text = f"all contacts fall in one round of {round_s:g} seconds, so the graph never changes"
+            warn_about_reading(path, f"{text}; lower `round_s`, or check that {time!r} holds the times in seconds")
     if unused := [name for name, cells in table.columns.items() if name not in used and any(cells)]:
         text = f"these columns are not used: {', '.join(map(repr, unused))}"
         if time in unused:
@@ -147,21 +163,10 @@ def _read_rounds(path: Path, table: EdgeTable, time: str, end: str | None, round
 
 
 def _read_seconds(path: Path, table: EdgeTable, name: str) -> Vector:
-    parsed = {cell: _parse_seconds(cell) for cell in set(table.columns[name])}
+    parsed = {cell: parse_seconds(cell) for cell in set(table.columns[name])}
     seconds = np.array([parsed[cell] for cell in table.columns[name]])
     _reject_cells(path, table, name, ~np.isfinite(seconds), "must be seconds, or a time such as 2024-05-03 14:30:00")
     return seconds
-
-
-def _parse_seconds(cell: str) -> float:
-    point, comma = normalize_number_text(cell, "point"), normalize_number_text(cell, "comma")
-    if number := point or comma:
-        # 1,200 has two meanings.
-        return np.nan if point and comma and "," in cell else float(number)
-    with suppress(ValueError):
-        moment = datetime.fromisoformat(cell)
-        return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
-    return np.nan
 
 
 def _reject_cells(path: Path, table: EdgeTable, name: str, is_wrong: Mask, rule: str) -> None:

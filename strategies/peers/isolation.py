@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 
 from fedsim.core.contracts import Ids
+from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
 from fedsim.graphs.sampled import Sampled
+from fedsim.graphs.topology import EdgeList
 from fedsim.strategies.gossip import Gossip
 from fedsim.strategies.peers.exchange import GossipExchangeResult
-
-MAX_ISOLATED_FRACTION = 1 / 3
 
 
 def compute_isolated_fraction(exchange: GossipExchangeResult, trained: Ids) -> float:
@@ -20,11 +20,12 @@ def compute_isolated_fraction(exchange: GossipExchangeResult, trained: Ids) -> f
 
 def describe_isolation(rule: Gossip, mean: float) -> str | None:
     """Return a warning with its remedy if the mean of `isolated_fraction` is too high for synchronous rounds."""
-    # A mean of thirds may round up.
-    if rule.asynchronous is not None or mean <= MAX_ISOLATED_FRACTION + 1e-9:
+    if rule.asynchronous is not None or mean <= MAX_ISOLATED_FRACTION:
         return None
     if isinstance(rule.topology, Sampled):
         remedy = "let more clients take part in each round, or raise `topology.degree`"
+    elif isinstance(rule.topology, EdgeList) and rule.topology.round_s is not None:
+        remedy = f"raise `topology.round_s` above {rule.topology.round_s:g} seconds, so that a round has more contacts"
     else:
         remedy = "draw the neighbors among the present clients with `topology: sampled`, as `preset: churn` does"
         if rule.topology.kind == "complete":

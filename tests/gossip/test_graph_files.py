@@ -75,13 +75,69 @@ def test_directed_edges_go_from_source_to_target(text, options, file):
         "Meetings\n\nTime,one,other\n2024-05-03 23:59:00,0,1\n2024-05-04T02:01:00+02:00,1,2\n",
         "source;target;start_s;end_s\n0;1;0,5;60,5\n1;2;121;121\n",
         '{"source": 0, "target": 1, "time": 0}\n{"source": 2, "target": 1, "time": 125.125}\n',
+        "# Meetings\n# source target time weight\n\n0 1 20 900\n# a pause\n1 2 140 1\n",
+        "% Columns: i j start end n gap\n1\t2\t20\t40\t1\t0\n2\t3\t140\t160\t1\t0\n",
+        "#timestamp,user_a,user_b,rssi\n2024-05-03 10:00:00,0,1,-80\n2024-05-03 10:02:00,1,2,-81\n",
+        "timestamp,user_a,user_b,rssi\n20,0,1,-80\n140,1,2,-81\n",
+        "# from Monday to Friday\n0 1 20 1\n1 2 140 1\n",
     ],
-    ids=["header", "SocioPatterns", "time last", "unsorted", "dates", "intervals", "JSON"],
+    ids=[
+        "header",
+        "SocioPatterns",
+        "time last",
+        "unsorted",
+        "dates",
+        "intervals",
+        "JSON",
+        "#",
+        "%",
+        "# CSV",
+        "users",
+        "prose",
+    ],
 )
 def test_contacts_exist_in_their_round_and_repeat(text, file):
     file.write_text(text)
     rounds = [read_arcs(file, round, round_s=60) for round in range(1, 7)]
     assert rounds == 2 * [{(0, 1), (1, 0)}, set(), {(1, 2), (2, 1)}]
+
+
+@pytest.mark.parametrize(
+    ("row", "column"),
+    [("{i} {j} {t} 1", 3), ("{i} {j} {t} 200 {j} 0", 3), ("{i} {j} {j} {t}", 4), ("{t} {i} {j} 7", 1)],
+)
+def test_guessed_time_is_named(row, column, file, caplog):
+    file.write_text(f"{row.format(i=0, j=1, t=20)}\n{row.format(i=1, j=2, t=80)}\n")
+    assert read_arcs(file, 2, round_s=60) == {(1, 2), (2, 1)}
+    assert f"column {column} is read as the time" in caplog.text
+
+
+@pytest.mark.parametrize("round_s", [120, 121])
+def test_contacts_in_one_round_get_a_warning(round_s, file, caplog):
+    file.write_text(CONTACTS)
+    read_arcs(file, round_s=round_s)
+    assert ("round_s" in caplog.text) == (round_s == 121)
+
+
+def test_isolated_contacts_need_longer_rounds(file, run, caplog):
+    file.write_text(CONTACTS)
+    run(QUADRATIC, {"strategy.topology": {"kind": "edges", "path": file.name, "round_s": 20}})
+    assert "topology.round_s" in caplog.text
+    assert "churn" not in caplog.text
+
+
+@pytest.mark.parametrize("names", [("Site A", "Site B", "Site C"), ("a", "b", "c"), ("user 1", "user 2", "user 3")])
+def test_names_of_clients_are_no_header(names, file):
+    file.write_text("{1},{2}\n{0},{1}\n".format(*names))
+    assert read_arcs(file, names=ClientNames(names)) == PATH
+
+
+@pytest.mark.parametrize("write", WRITERS)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_encodings_and_comments_do_not_hide_the_format(write, encoding, file):
+    write(nx.path_graph(3), file)
+    file.write_text(file.read_text().replace("graph [", "graph [ # a path\n # of three"), encoding, newline="\r\n")
+    assert read_arcs(file) == PATH
 
 
 def test_contact_lasts_until_its_end(file):
@@ -95,6 +151,9 @@ def test_contact_lasts_until_its_end(file):
         (CONTACTS, "time"),
         ("u,v,type\n0,1,friend\n1,2,colleague\n", "type"),
         ("a,b,note\n0,1,\n1,2,slow link\n", "note"),
+        ("a,b,strength\n0,1,1\n1,2,1\n", "strength"),
+        ("id,FromNodeId,ToNodeId\n1,0,1\n2,1,2\n", "id"),
+        ("x,y,site1,site2\n0,1,Oslo,Bern\n1,2,Bern,Rome\n", "site1"),
         ("source,target,weight\n0,1,2\n1,2,3\n", "weight"),
     ],
 )
@@ -109,7 +168,11 @@ def test_unused_column_is_named(text, column, file, caplog):
     [
         ("0 1\n1 2\n", {"round_s": 1}, "round_s"),
         ("20 0 1\n40 1 2\n", {}, ":1:1.*round_s"),
-        ("id,a,b\n1,0,1\n2,1,2\n", {}, ":2:1"),
+        ("id,x,y\n1,0,1\n2,1,2\n", {}, ":1:.*source.*'id', 'x', 'y'"),
+        ("time,user_a,user_b,device_a,device_b\n1,0,1,2,1\n", {"round_s": 1}, "source.*'device_b'"),
+        ("source,target,when\n0,1,5\n", {"round_s": 1}, "timestamp.*'when'"),
+        ("time,source,target\n", {"round_s": 1}, "no edges"),
+        ("source,target\n", {}, "no edges"),
         (CONTACTS + "soon,0,2\n", {"round_s": 1}, ":5:1.*soon"),
         (CONTACTS + "300,0\n", {"round_s": 1}, ":5:1"),
         (CONTACTS + "300,0,7\n", {"round_s": 1}, "data.clients: 4"),
