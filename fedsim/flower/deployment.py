@@ -4,6 +4,7 @@
     checkpoints/state.npz                 the server's state, the roster and each round's cohort
     checkpoints/update-CLIENT-ROUND.npz   a stored update
     checkpoints/model-CLIENT-ROUND.npz    in gossip, the model of a client that has trained
+    graph.csv                             in gossip, the edges of a graph file, between positions
 
 A round is finished once state.npz is replaced. Its updates and metrics are written before that, and the updates that
 it supersedes are removed afterward. params.npz and schedule.npz are derived from the state.
@@ -35,6 +36,7 @@ from fedsim.core.state_serialization import Arrays, pack_state, restore_state
 from fedsim.engine.run.folder import METADATA_ERRORS, PARAMS_FILE, RunFolder, describe_scenario_differences
 from fedsim.flower.flat_model import FlatModel
 from fedsim.flower.roster import Roster
+from fedsim.graphs.listed_edges import ListedEdges
 from fedsim.metrics import new_run_id
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.participation.schedules.file import SCHEDULE_FORMAT, write_npz_atomically
@@ -47,6 +49,7 @@ from fedsim.system.files import atomic_write, check_path_is_valid, remove_tempor
 DEPLOYMENT_FORMAT = VersionedFormat("deployment")
 SETTINGS_FILE, SCHEDULE_FILE, REPLAY_FILE = "deployment.json", "schedule.npz", "replay.yaml"
 INITIAL_MODEL_FILE = "initial.safetensors"
+GRAPH_FILE = "graph.csv"
 KEPT = "#kept."
 CURRENT_INTEGERS = "#current_integers"
 """Missing in a state of release 0.6, which may have kept the initial integers."""
@@ -97,6 +100,7 @@ class Deployment:
         self.last_seen = np.zeros(population.num_clients, np.int64)
         self._folder = folder
         self._model = model
+        self._replay_options: dict[str, Any] = {}
         self._cohorts = np.zeros((0, (population.num_clients + 7) // 8), np.uint8)
         self._state_file = self.path / "checkpoints" / "state.npz"
         app = {
@@ -156,6 +160,12 @@ class Deployment:
         """Write the settings and the initial model."""
         atomic_write(self.path / SETTINGS_FILE, json.dumps(self.settings, indent=1).encode())
         atomic_write(self.path / INITIAL_MODEL_FILE, to_safetensors(initial))
+
+    def save_graph(self, edges: ListedEdges) -> None:
+        """Give the replay a graph file's edges by position, because its data do not know the nodes' identities."""
+        atomic_write(self.path / GRAPH_FILE, edges.to_csv().encode())
+        topology = {"kind": "edges", "path": GRAPH_FILE, "client_ids": "positions"}
+        self._replay_options["topology"] = {**topology, "round_s": 1} if edges.is_timed else topology
 
     def load_initial(self, restore: Callable[[Arrays], None]) -> None:
         """Pass the arrays of `begin` to `restore`."""
@@ -223,7 +233,7 @@ class Deployment:
             section, name = find_parent_container(sections, key)
             if ".py:" in str(section[name]) or resolve_path(str(section[name]), self.scenario.folder).is_file():
                 section[name] = str(resolve_path(section[name], self.scenario.folder).absolute())
-        rule = sections["strategy"]
+        rule = sections["strategy"] | self._replay_options
         known = self.population.probabilities if self.scenario.strategy.needs_probabilities() else None
         if known is not None and rule.get("probabilities") == "known":
             rule["probabilities"] = known.tolist()

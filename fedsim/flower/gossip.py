@@ -22,6 +22,7 @@ from fedsim.flower.deployment import Deployment
 from fedsim.flower.replies import ClientUpdate
 from fedsim.flower.rounds import DeployedStrategy
 from fedsim.flower.wrappers import NoiseWrapper
+from fedsim.graphs.topology import EdgeList, list_edges
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION
 from fedsim.server.base import RoundResult, ServerState
 from fedsim.strategies.gossip import Gossip, GossipState, merge
@@ -106,6 +107,8 @@ class ServerAppGossip(DeployedStrategy):
             deployment.begin(self._stored.export_initial())
         else:
             deployment.load_initial(self._stored.restore_initial)
+        if isinstance(self.rule.topology, EdgeList) and self.rule.topology.path is not None:
+            deployment.save_graph(list_edges(self.rule.topology, self._world))
 
     def _adopt(self, arrays: ArrayRecord) -> None:
         if not np.array_equal(ClientModel.read(self._model, arrays).params, self._state.params):

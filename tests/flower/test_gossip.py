@@ -13,6 +13,8 @@ from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping
 import fedsim
 import fedsim.flower
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
+from fedsim.core import EnvironmentInfo
+from fedsim.core.client_names import ClientNames
 from fedsim.core.errors import NoCheckpointError, ScenarioError
 from fedsim.strategies.gossip import Gossip
 from tests.flower.superlink import SuperLink, build_record, read_cohorts, read_column, read_files
@@ -198,6 +200,35 @@ def test_graph_file_may_name_the_identities(tmp_path):
     assert read_models(strategy) == [9, 6, 12]
     with pytest.raises(ScenarioError, match=r"strategy\.topology\.path: "):
         gossip(**options)
+
+
+@pytest.mark.parametrize(
+    ("identities", "text", "options", "arcs"),
+    [
+        ("zyx", "x z\n", {}, 4 * [{(0, 2), (2, 0)}]),
+        ("201", "2 0\n", {"directed": True}, 4 * [{(0, 1)}]),
+        ("zyx", "<graphml><graph><node id='x'/></graph></graphml>", {}, 4 * [set()]),
+        (
+            "zyx",
+            "u,v,start,end,type\nx,y,5,45,Directed\nz,y,50,50,Undirected\n",
+            {"round_s": 20},
+            [{(2, 1)}, {(2, 1)}, {(0, 1), (1, 0)}, {(2, 1)}],
+        ),
+    ],
+    ids=["names", "numbers", "no edges", "contacts"],
+)
+def test_replay_has_the_graph_without_its_file_or_the_identities(identities, text, options, arcs, tmp_path):
+    file = tmp_path / "edges.txt"
+    file.write_text(text)
+    topology = {"kind": "edges", "path": file, **options}
+    strategy = gossip(identities=list(identities), topology=topology, allow_disconnected=True, out=tmp_path / "run")
+    strategy.start(SuperLink(NODES, KEY if identities.isdigit() else "site", stay), one_number(0), 1)
+    file.unlink()
+    moved = (tmp_path / "run").rename(tmp_path / "moved")
+    replay = fedsim.scenario.load(moved / "replay.yaml", ["data={dataset: digits, clients: 3}", "model=linear"])
+    world = EnvironmentInfo(0, 3, folder=replay.folder, client_names=ClientNames(("1", "2", "0")))
+    graphs = [replay.strategy.get_graph(world, round) for round in range(1, 5)]
+    assert [set(zip(graph.senders, graph.receivers, strict=True)) for graph in graphs] == arcs
 
 
 @pytest.mark.parametrize("dtype", ["f2", "f4", "f8"])
