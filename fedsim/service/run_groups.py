@@ -20,6 +20,7 @@ import numpy as np
 from fedsim.analysis.render.dashboard import render_curve
 from fedsim.analysis.results.confidence_bands import compute_confidence_band
 from fedsim.analysis.results.digits import Digits
+from fedsim.analysis.results.facts import ZERO_GAP
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.run_set import (
     METHOD,
@@ -259,6 +260,7 @@ class RunList:
                 {"name": name, "title": get_display_name(name, metric), "better": metric.better}
                 | {"percent": metric.most == 1}
                 | ({"averaged": AVERAGED} if is_estimate(metric) else {})
+                | ({"note": ZERO_GAP} if name == "spectral_gap" else {})
                 for name, metric in metrics.items()
             ],
         }

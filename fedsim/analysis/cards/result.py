@@ -17,7 +17,7 @@ from fedsim.analysis.cards.claims import (
 )
 from fedsim.analysis.cards.records import RunRecord
 from fedsim.analysis.comparison import Comparison
-from fedsim.analysis.results.facts import Settings
+from fedsim.analysis.results.facts import Settings, explain_zero_gap
 from fedsim.analysis.results.methods import add_setting
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.run_result import NOT_RUN
@@ -130,7 +130,9 @@ class PaperReproductionResult:
         curves = {setting: comparison.curves(metric, band="none") for setting, comparison in self.comparisons.items()}
         y = AxisOptions(get_display_name(metric))
         return [
-            MetricSubplot(setting, bands, metric, setting=setting, y=y) for setting, bands in curves.items() if bands
+            MetricSubplot(setting, bands, metric, setting=setting, y=y, notes=explain_zero_gap(metric, bands))
+            for setting, bands in curves.items()
+            if bands
         ]
 
     @property

@@ -15,13 +15,16 @@ from math import inf, isfinite, nan
 
 import numpy as np
 
+from fedsim.analysis.results.confidence_bands import ConfidenceBand
 from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.methods import Preparation
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.results.run_set import RecordedRun
 from fedsim.analysis.results.x_axis import locate_rounds
+from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
 from fedsim.metrics.collapse import describe_collapsed_seeds
+from fedsim.metrics.measured.gossip import ISOLATED_FRACTION
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import MAIN_METRICS, get_metric_or_placeholder
 from fedsim.metrics.sampling_summary import get_section
@@ -90,6 +93,22 @@ def _gossip_mean_model(results: Results, label: str, metric: str) -> Iterator[st
         yield f"test scores are those of the mean model, which no client holds; {own} scores their own models"
 
 
+def _gossip_isolation(results: Results, label: str, metric: str) -> Iterator[str]:
+    means = []
+    for run in _list_gossip_runs(results, label) if metric == GENERAL else ():
+        is_synchronous = not any(key.startswith("strategy.asynchronous.") for key in run.settings)
+        if is_synchronous and (curve := results.read_curve(run, ISOLATED_FRACTION)):
+            means.append(curve[1].mean())
+    if means and (mean := np.mean(means)) > MAX_ISOLATED_FRACTION:
+        yield f"{mean:.0%} of a round's training clients received no model (isolated_fraction), so models hardly mix"
+
+
+def explain_zero_gap(metric: str, curves: Mapping[str, ConfidenceBand]) -> tuple[str, ...]:
+    """Return the note on a spectral gap of 0 for a chart that shows no caveats of single methods."""
+    has_zero = metric == "spectral_gap" and any((curve.mean < ROUNDING_ERROR).any() for curve in curves.values())
+    return (ZERO_GAP,) if has_zero else ()
+
+
 def _zero_spectral_gap(results: Results, label: str, metric: str) -> Iterator[str]:
     curves = results.read_curves(metric, label, drawn=True) if metric == "spectral_gap" else {}
     if any((values < ROUNDING_ERROR).any() for _, values in curves.values()):
@@ -99,6 +118,7 @@ def _zero_spectral_gap(results: Results, label: str, metric: str) -> Iterator[st
 CAVEATS = (
     _collapsed_seeds,
     _gossip_mean_model,
+    _gossip_isolation,
     _gossip_start,
     _zero_spectral_gap,
     _variance_estimate,

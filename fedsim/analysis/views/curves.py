@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, choose_band, compute_confidence_band
-from fedsim.analysis.results.facts import list_chart_caveats
+from fedsim.analysis.results.facts import explain_zero_gap, list_chart_caveats
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.measures import Measure
 from fedsim.analysis.results.run_grouping import find_common_scenario_name
@@ -218,6 +218,8 @@ class MetricCurvesFigure:
             panels = self._runs_by_panel.items()
             settings = {", ".join(at): Results.from_names(self.runs, runs, self.config.smooth) for at, runs in panels}
             notes += list_chart_caveats(settings, metric)
+        else:
+            notes += tuple({note for subplot in subplots for note in explain_zero_gap(metric, subplot.curves)})
         return [replace(subplot, x=self._x_options, y=y, averaged=averaged, notes=notes) for subplot in subplots]
 
     def _describe_stand_ins(self, metric: str, drawn: set[str]) -> tuple[str, ...]:

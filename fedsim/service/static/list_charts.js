@@ -52,7 +52,7 @@ export function listCharts(view, change, maxRuns, onStyles) {
     if (rows.some((row) => row.runs.length > maxRuns)) hint += `, ${maxRuns} runs each`;
     for (const [slot, metric] of Object.entries(metrics)) {
       offer(selects[slot], list.metrics.map(({ name, title }) => [name, title]), metric.name);
-      charts[slot].hint.textContent = [hint, metric.averaged, "band: ± standard deviation"].filter(Boolean).join("; ");
+      charts[slot].hint.textContent = [hint, metric.averaged, "band: ± standard deviation", metric.note].filter(Boolean).join("; ");
     }
     offer(selects.clients, runs.map(({ id, label }) => [id, label]), run.id);
     draw(groups, metrics, run).catch((error) => {
