@@ -181,7 +181,7 @@ def _prepare_gossip(scenario: Scenario, initial_models: object, options: Mapping
 
 
 def _check_rule(rule: Any) -> None:
-    name = rule.name
+    name = getattr(rule, "name", type(rule).__name__)
     if not isinstance(rule, Rule):
         raise ScenarioError(
             f"strategy: {name} cannot be used in your own ServerApp; "
