@@ -233,6 +233,11 @@ def _restore_state_value(
     if kind == "fields":
         # Release 0.2 stored a module before the class name. It is ignored.
         template_or_class: Any = template if is_dataclass(template) else find(outline[-1], frozenset(parts))
+        if OUTLINE not in arrays:
+            # The template's outline also lists the counters that were added after release 0.1.
+            counters = {_get_checkpoint_field_name(f) for f in fields(template) if isinstance(f.default, int | float)}
+            added = {name for name in counters if _join_dotted_name(prefix, name) not in arrays}
+            parts = {name: part for name, part in parts.items() if name not in added}
         values = {
             f.name: restore_child(
                 getattr(template, f.name, None), parts[_get_checkpoint_field_name(f)], _get_checkpoint_field_name(f)

@@ -8,6 +8,7 @@ import shutil
 import tempfile
 import zlib
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -289,7 +290,7 @@ def _diff_checkpoints(
         yield from _diff_old_gossip_nodes(before, now, old_nodes)
     for name in () if old_nodes else sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE_FILE}):
         old_file, new_file = before.manifest.files.get(name), now.manifest.files.get(name)
-        if old_file != new_file:
+        if old_file != new_file and not _has_same_arrays(before, now, name):
             stored_hash, new_hash = (entry[0] if entry else "missing" for entry in (old_file, new_file))
             yield f"{name} of the checkpoint: the hash was {stored_hash}, but is {new_hash} in the repeated run"
     try:
@@ -309,14 +310,34 @@ def _diff_checkpoints(
             yield f"{checkpoint.STATE_FILE} of the checkpoint: {name} differs"
 
 
+@contextmanager
+def _open_files(saved: VerifiedCheckpoint, prefix: str) -> Iterator[Path]:
+    """Yield a local folder with the checkpoint's files that start with `prefix`."""
+    if isinstance(saved.location, Path):
+        yield saved.location
+        return
+    with tempfile.TemporaryDirectory(prefix="fs-verify-") as name:
+        saved.location.download(Path(name), prefix)
+        yield Path(name)
+
+
+def _has_same_arrays(before: VerifiedCheckpoint, now: VerifiedCheckpoint, name: str) -> bool:
+    """Compare an archive by content, because its headers depend on the version of Python."""
+
+    def read(saved: VerifiedCheckpoint) -> dict[str, object]:
+        with _open_files(saved, name) as folder, np.load(folder / name, allow_pickle=False) as arrays:
+            return {key: _get_dtype_shape_and_bytes(array) for key, array in arrays.items()}
+
+    try:
+        return name.endswith(".npz") and read(before) == read(now)
+    except _UNREADABLE:
+        return False
+
+
 def _diff_old_gossip_nodes(before: VerifiedCheckpoint, now: VerifiedCheckpoint, nodes: list[int]) -> Iterator[str]:
     """Compare by content, because release 0.3 saved the state of a gossip node in other files."""
     assert isinstance(now.location, Path), "the repeated run saves to a temporary folder"
-    with tempfile.TemporaryDirectory(prefix="fs-verify-") as name:
-        folder = before.location
-        if not isinstance(folder, Path):
-            folder.download(Path(name), "node-")
-            folder = Path(name)
+    with _open_files(before, "node-") as folder:
         for node in nodes:
             for part in compare_with_old_release(folder, now.location, node):
                 yield f"node-{node}.npz of the checkpoint: {part} differs"

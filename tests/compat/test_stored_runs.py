@@ -144,3 +144,16 @@ def test_a_run_with_an_absolute_input_path_can_be_moved_twice(unpack: Unpack, mo
         project = Path(shutil.move(project, f"place-{more}"))
         assert fedsim.resume(project / "runs/new", rounds=more).summary["rounds"] == more
     assert verify(project / "runs/new").differences == ()
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_verify_compares_an_archive_by_its_arrays(is_changed, unpack):
+    unpack("0.6")
+    folder = fedsim.run("asynchronous-gossip.yaml", out="new").folder / "checkpoints/round-00000004"
+    file = folder / "node-0.inbox.npz"
+    arrays = dict(np.load(file))
+    np.savez_compressed(file, **{name: array + 1 if is_changed else array for name, array in arrays.items()})
+    manifest = json.loads((folder / "manifest.json").read_text())
+    manifest["files"][file.name] = [sha256(file.read_bytes()).hexdigest(), file.stat().st_size]
+    (folder / "manifest.json").write_text(json.dumps(manifest))
+    assert any("in the repeated run" in line for line in verify("new").differences) == is_changed
