@@ -17,9 +17,10 @@ from fedsim.scenario.loading import load_for_single_run
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from fedsim.analysis.comparison import ComparedRun, Comparison
+    from fedsim.analysis.comparison import Comparison
     from fedsim.analysis.comparison_grid import ComparisonGrid
     from fedsim.analysis.phase.map import PhaseMap
+    from fedsim.analysis.results.compared import ComparedRun
     from fedsim.core import Rule
     from fedsim.engine.run.run import Run
     from fedsim.study.sweep import Sweep

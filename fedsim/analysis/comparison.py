@@ -18,9 +18,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 import numpy as np
 
 from fedsim.analysis.frames import COLUMNS, load_runs
+from fedsim.analysis.results.compared import ComparedRun, ComparisonMetric, StrategyMetricSummary, TargetMetricValue
 from fedsim.analysis.results.confidence_bands import ConfidenceBand
 from fedsim.analysis.results.grouped import Results
-from fedsim.analysis.results.methods import Method, Preparation, assign_styles
+from fedsim.analysis.results.methods import Method, assign_styles
 from fedsim.analysis.results.paired_statistics import (
     CONFIDENCE_LEVEL,
     ConfidenceInterval,
@@ -35,16 +36,15 @@ from fedsim.analysis.results.paired_statistics import (
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.run_sources import describe_run, read_scenario_text
 from fedsim.analysis.results.x_axis import MetricSeries
-from fedsim.analysis.run_result import NOT_RUN, RunResult
-from fedsim.analysis.tuning import GridSearchResults
+from fedsim.analysis.run_result import NOT_RUN
+from fedsim.analysis.tuning import GridSearchResults, describe_preparation
 from fedsim.analysis.views.budgets import TrainingBudgetCurves, build_budget_curves
 from fedsim.analysis.views.chart import Chart, name_methods
 from fedsim.analysis.views.comparison import build_answer, build_comparison_panels, build_details
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.metrics.declarations import is_shown
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.metric import Metric, MetricDirection, Reduction
-from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_or_placeholder, higher_is_better
+from fedsim.metrics.registry import MAIN_METRICS, higher_is_better
 from fedsim.store.database import RunRow
 from fedsim.system.terminal import escape_control_characters
 from fedsim.system.versions import read_package_versions
@@ -52,66 +52,6 @@ from fedsim.system.versions import read_package_versions
 if TYPE_CHECKING:
     import pandas as pd
     from matplotlib.figure import Figure
-
-
-@dataclass(frozen=True)
-class ComparisonMetric:
-    """A metric and how to reduce it to one number per run: its mean over all rounds, or its final value."""
-
-    name: str
-    metric: str
-    is_mean_over_rounds: bool = False
-    declaration: Metric | None = field(default=None, compare=False, repr=False)
-
-    @property
-    def title(self) -> str:
-        """The metric's human-readable name, for table headers and plot titles."""
-        return get_display_name(self.metric, self.declaration)
-
-    @property
-    def better_direction(self) -> MetricDirection | None:
-        """Which values of the metric are better: "higher", "lower", or None if neither are."""
-        return (self.declaration or get_metric_or_placeholder(self.metric)).better
-
-    @property
-    def reduction(self) -> Reduction:
-        """How a run's curve becomes one number."""
-        if self.is_mean_over_rounds:
-            return "mean"
-        declared = (self.declaration or get_metric_or_placeholder(self.metric)).over_rounds
-        return "cumulative" if declared == "cumulative" else "final"
-
-
-@dataclass(frozen=True)
-class TargetMetricValue:
-    """A metric value that runs should reach, such as 90% accuracy.
-
-    `chosen` is True if fedsim chose the value automatically, and False if the user gave it.
-    """
-
-    metric: str
-    value: float
-    chosen: bool = False
-
-
-@dataclass(frozen=True)
-class ComparedRun:
-    """One run in a comparison of strategies: the strategy's label, the seed and the run's result."""
-
-    label: str
-    seed: int
-    outcome: RunResult
-    on_validation: bool = field(default=False, kw_only=True)
-    """Whether this is a tuning trial, whose `test_` metrics are measured on held-out training data."""
-
-
-@dataclass(frozen=True)
-class StrategyMetricSummary:
-    """One strategy's result for one metric: the mean over seeds, and the paired difference to the baseline, if any."""
-
-    interval: ConfidenceInterval
-    difference: PairedDifference | None = None
-    p_holm: float = nan
 
 
 @dataclass(frozen=True)
@@ -218,7 +158,7 @@ class Comparison:
         styles, methods = assign_styles(names.values(), self.styles), {}
         begun = {entry.label for entry in self.entries if entry.outcome.status != NOT_RUN}
         for label, name in names.items():
-            preparation = Preparation.of(label, self.strategies[label], self.tuning)
+            preparation = describe_preparation(label, self.strategies[label], self.tuning)
             known = preparation if label in begun or preparation.trials else None
             methods[label] = Method(name, styles[name], known, self.difference_notes.get(label, ""))
         return methods

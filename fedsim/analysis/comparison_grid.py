@@ -9,9 +9,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedsim.analysis.comparison import ComparedRun, Comparison
+from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.comparison_files import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
 from fedsim.analysis.publish import FORMATS, draw_figure, write_study_figure
+from fedsim.analysis.results.compared import ComparedRun
 from fedsim.analysis.results.main_table import MainTable, TableOptions, build_table
 from fedsim.analysis.results.run_set import RunSet, is_fraction
 from fedsim.analysis.results.run_sources import read_run_folders

@@ -13,6 +13,8 @@ from functools import cached_property
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
+from fedsim.analysis.results.digits import choose_digits
+from fedsim.analysis.results.methods import Preparation
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.views.table import (
     MEAN_HEADING,
@@ -259,3 +261,21 @@ class GridSearchResults:
 
 def _to_dataframe_value(value: Any) -> Any:
     return value if isinstance(value, int | float | str | None) else str(value)
+
+
+def describe_preparation(label: str, strategy: Any, tuning: GridSearchResults | None) -> Preparation:
+    """Describe an entry of a comparison."""
+    knows = strategy is not None and bool((strategy.rule or strategy).needs_probabilities())
+    if tuning is None or label not in tuning.best_settings_by_method:
+        return Preparation(knows)
+    tuning = tuning.of_method(label)
+    verdict = tuning.get_verdict(label)
+    if verdict == BUDGET_SPENT:
+        verdict += f", at the edge of {', '.join(tuning.find_open_keys(label))}"
+    trials = tuple(_describe_trial(point, tuning.metric) for point in tuning.rank_trials(label))
+    return Preparation(knows, tuning.selection_metric_text, verdict, trials, tuning.caveats)
+
+
+def _describe_trial(point: TuningCandidateResult, metric: str) -> dict[str, Any]:
+    score = choose_digits(point.mean, metric).format(point.mean) if point.has_score else "diverged"
+    return {"values": point.settings_text, "score": score, "runs": [*point.run_ids] or [""] * len(point.results)}

@@ -18,9 +18,9 @@ from fedsim.analysis.results.main_table import TableOptions, build_table
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval, Paired
 from fedsim.analysis.results.run_set import METHOD, RecordedRun, RunSet, is_fraction, list_axes, shorten_key
 from fedsim.analysis.results.x_axis import UPDATES_AXIS, locate_rounds
+from fedsim.analysis.views.cells import format_interval
 from fedsim.analysis.views.comparison import build_differences_table, plot_metric
 from fedsim.analysis.views.main_table import tabulate
-from fedsim.analysis.views.table import format_interval
 from fedsim.analysis.views.tuning import list_preparations
 from fedsim.service.run_index import IDS_PER_QUERY
 from fedsim.store.database import Store

@@ -12,15 +12,16 @@ from math import isfinite
 from pathlib import Path
 from typing import Any, SupportsIndex
 
-from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue
+from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.comparison_files import REPORT_LIBRARIES, write_comparison_files
 from fedsim.analysis.comparison_grid import SETTINGS_FOLDER, ComparisonGrid, write_grid_files
 from fedsim.analysis.publish import write_study_figure
+from fedsim.analysis.results.compared import ComparedRun, TargetMetricValue
 from fedsim.analysis.results.methods import Preparation, assign_styles
 from fedsim.analysis.results.participation import do_runs_differ_in_participants
 from fedsim.analysis.results.study_plan import PlanEntry, read_plan, write_plan
 from fedsim.analysis.run_result import NOT_RUN, RunResult
-from fedsim.analysis.tuning import GridSearchResults
+from fedsim.analysis.tuning import GridSearchResults, describe_preparation
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.key_aliases import replace_key_aliases
@@ -421,7 +422,7 @@ def _record_plan(
     for folder, (part, label, run) in runs.items():
         name, place = part.names[label], (label, part.setting.label)
         if place not in prepared:
-            prepared[place] = Preparation.of(label, run.scenario.strategy, part.tuning)
+            prepared[place] = describe_preparation(label, run.scenario.strategy, part.tuning)
         entry = PlanEntry(name, styles[name], part.setting.values, run.scenario.seed, label == baseline)
         entries[folder.name] = replace(entry, preparation=prepared[place])
     write_plan(study, entries)

@@ -16,8 +16,9 @@ from typing import Any
 from fedsim.analysis.cards.files import read_card_json, write_paper_reproduction_files
 from fedsim.analysis.cards.records import RECORDS_FILE
 from fedsim.analysis.cards.result import PaperReproductionResult
-from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue
+from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.comparison_files import REPORT_LIBRARIES
+from fedsim.analysis.results.compared import ComparedRun, TargetMetricValue
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.metrics.registry import MAIN_METRICS

@@ -28,9 +28,10 @@ from fedsim.analysis.views.card import (
     read_rounds_to_target,
     read_values,
 )
+from fedsim.analysis.views.cells import format_difference_with_interval
 from fedsim.analysis.views.chart import AxisOptions, Chart, MetricSubplot
 from fedsim.analysis.views.comparison import list_measured_tables
-from fedsim.analysis.views.table import Table, format_difference_with_interval, format_mean_with_interval
+from fedsim.analysis.views.table import Table, format_mean_with_interval
 from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.metrics.registry import get_display_name
 from fedsim.scenario.card import Card, PublishedResult

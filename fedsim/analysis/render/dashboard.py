@@ -10,7 +10,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, Vector
-from fedsim.analysis.views.table import CellText, Table
+from fedsim.analysis.views.cells import CellText
+from fedsim.analysis.views.table import Table
 
 
 def render_json(table: Table) -> dict[str, Any]:

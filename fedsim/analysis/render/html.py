@@ -11,8 +11,8 @@ from importlib.resources import files
 
 from fedsim.analysis.render.html_charts import format_style, render_forest_plot, render_line_chart_html
 from fedsim.analysis.render.palette import build_style_sheet
+from fedsim.analysis.views.cells import TableContent
 from fedsim.analysis.views.chart import Chart, MetricSubplot, collect_styles, describe_panel_bands
-from fedsim.analysis.views.table import Table
 from fedsim.system.terminal import escape_control_characters
 
 
@@ -25,7 +25,7 @@ class HtmlReportSection:
     folded: bool = False
 
     @classmethod
-    def from_table(cls, table: Table, *, folded: bool = False) -> HtmlReportSection:
+    def from_table(cls, table: TableContent, *, folded: bool = False) -> HtmlReportSection:
         """Return a report section that shows a table. The text of every cell is HTML-escaped."""
         return cls(table.title, render_html(table, has_caption=False), folded)
 
@@ -49,7 +49,7 @@ class HtmlReportSection:
         return f'<section class="card part" id="{self.anchor}">{heading}{self.body}</section>'
 
 
-def render_html(table: Table, *, has_caption: bool = True) -> str:
+def render_html(table: TableContent, *, has_caption: bool = True) -> str:
     """Return a table and its notes, for a report or a notebook."""
     head = "".join(f'<th scope="col">{escape(cell)}</th>' for cell in table.flat_header)
     body = ""

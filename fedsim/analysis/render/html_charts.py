@@ -16,8 +16,8 @@ import numpy as np
 from fedsim.analysis.render.palette import split_style
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, Vector
 from fedsim.analysis.results.digits import format_number
+from fedsim.analysis.views.cells import format_difference_with_interval
 from fedsim.analysis.views.chart import ForestPlot, MetricSubplot
-from fedsim.analysis.views.table import format_difference_with_interval
 from fedsim.metrics.registry import get_metric_or_placeholder
 
 

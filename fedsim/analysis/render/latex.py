@@ -7,7 +7,8 @@ from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from textwrap import fill
 
-from fedsim.analysis.views.table import CellText, Table
+from fedsim.analysis.views.cells import CellText
+from fedsim.analysis.views.table import Table
 
 TITLE_WRAP_LENGTH = 20
 """Column titles in LaTeX are wrapped at this many characters."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 
-from fedsim.analysis.views.table import CellText, Table
+from fedsim.analysis.views.cells import CellText
+from fedsim.analysis.views.table import Table
 
 
 def escape_markdown(text: str) -> str:

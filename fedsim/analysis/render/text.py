@@ -7,7 +7,7 @@ from itertools import zip_longest
 from textwrap import wrap
 from typing import TYPE_CHECKING
 
-from fedsim.analysis.views.table import Table
+from fedsim.analysis.views.cells import TableContent
 from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.system.terminal import escape_control_characters
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 LONG_NAME = 22
 
 
-def render_text(table: Table, width: int | None = None) -> str:
+def render_text(table: TableContent, width: int | None = None) -> str:
     """Return a table with aligned columns, and its bold means in square brackets. Text wraps to fit a `width`."""
     header, *body = ([" ".join(str(cell).split()) for cell in row] for row in (table.flat_header, *table.rows))
     widths = [max(map(len, column)) for column in zip(header, *body, strict=True)]

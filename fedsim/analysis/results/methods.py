@@ -13,8 +13,6 @@ from hashlib import sha256
 from itertools import chain, count
 from typing import Any
 
-from fedsim.analysis.results.digits import choose_digits
-from fedsim.analysis.tuning import BUDGET_SPENT, GridSearchResults, TuningCandidateResult
 from fedsim.scenario import slugify
 
 NUM_COLORS = 8
@@ -37,24 +35,6 @@ class Preparation:
     verdict: str = "not tuned"
     trials: tuple[Mapping[str, Any], ...] = ()
     caveats: Sequence[str] = ()
-
-    @classmethod
-    def of(cls, label: str, strategy: Any, tuning: GridSearchResults | None) -> Preparation:
-        """Describe an entry of a comparison."""
-        knows = strategy is not None and bool((strategy.rule or strategy).needs_probabilities())
-        if tuning is None or label not in tuning.best_settings_by_method:
-            return cls(knows)
-        tuning = tuning.of_method(label)
-        verdict = tuning.get_verdict(label)
-        if verdict == BUDGET_SPENT:
-            verdict += f", at the edge of {', '.join(tuning.find_open_keys(label))}"
-        trials = tuple(_describe_trial(point, tuning.metric) for point in tuning.rank_trials(label))
-        return cls(knows, tuning.selection_metric_text, verdict, trials, tuning.caveats)
-
-
-def _describe_trial(point: TuningCandidateResult, metric: str) -> dict[str, Any]:
-    score = choose_digits(point.mean, metric).format(point.mean) if point.has_score else "diverged"
-    return {"values": point.settings_text, "score": score, "runs": [*point.run_ids] or [""] * len(point.results)}
 
 
 @dataclass(frozen=True)

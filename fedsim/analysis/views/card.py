@@ -20,13 +20,8 @@ from fedsim.analysis.results.paired_statistics import (
     compute_t_confidence_interval,
 )
 from fedsim.analysis.run_result import NOT_RUN, SUCCESS_STATUSES
-from fedsim.analysis.views.table import (
-    Table,
-    add_columns,
-    build_paired_table,
-    format_difference_with_interval,
-    format_mean_with_interval,
-)
+from fedsim.analysis.views.cells import format_difference_with_interval
+from fedsim.analysis.views.table import Table, add_columns, build_paired_table, format_mean_with_interval
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import get_display_name, get_metric_or_placeholder
 from fedsim.metrics.sampling_summary import get_section

@@ -18,17 +18,15 @@ from fedsim.analysis.views.budgets import (
     list_budget_tables,
     plot_against_bytes_sent,
 )
+from fedsim.analysis.views.cells import CellText, format_difference_with_interval, format_interval
 from fedsim.analysis.views.chart import Chart, ForestPlot, MetricSubplot
 from fedsim.analysis.views.clients import build_client_panels, build_client_tables
 from fedsim.analysis.views.table import (
-    CellText,
     Table,
     add_columns,
     build_final_values_caption,
     build_paired_table,
     format_cell,
-    format_difference_with_interval,
-    format_interval,
     name_difference,
 )
 from fedsim.analysis.views.tuning import build_choices_table, build_trials_table
@@ -41,7 +39,8 @@ from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET
 if TYPE_CHECKING:
     import pandas as pd
 
-    from fedsim.analysis.comparison import Comparison, ComparisonMetric
+    from fedsim.analysis.results.compared import ComparisonMetric
+    from fedsim.analysis.views.compared import Compared
 
 _PAIRING = (
     "Mean over seeds with 95% confidence interval. Runs with the same seed share their data and client availability, "
@@ -52,7 +51,7 @@ _SIDES = {"above": "▲ above", "below": "▼ below", "": ""}
 _ARROWS = {"higher": " ↑", "lower": " ↓", None: ""}
 
 
-def build_answer(comparison: Comparison) -> Table:
+def build_answer(comparison: Compared) -> Table:
     """Return the one table that answers a comparison, with its caveats. `facts.py` has the further columns."""
     results, count = comparison._results, len(comparison.seeds)
     # The score is the first metric that the most methods have.
@@ -76,20 +75,20 @@ def build_answer(comparison: Comparison) -> Table:
     return replace(table, title=f"Result of {count} seed{'s' * (count > 1)}: {table.title}", notes=notes)
 
 
-def build_details(comparison: Comparison) -> list[Table]:
+def build_details(comparison: Compared) -> list[Table]:
     """Return all tables besides the answer."""
     others = build_choices_table({"": comparison._results}), build_failed_or_empty_runs_table(comparison)
     return [*build_comparison_tables(comparison), *filter(None, others)]
 
 
-def build_comparison_tables(comparison: Comparison) -> list[Table]:
+def build_comparison_tables(comparison: Compared) -> list[Table]:
     """Return the tables of a fixed grid's trials, of each metric, and of the rounds to the target."""
     tuning = comparison.tuning
     trials = [build_trials_table(tuning, comparison._results)] if tuning and tuning.budget is None else []
     return [*trials, *(table for _, table in list_measured_tables(comparison))]
 
 
-def list_measured_tables(comparison: Comparison) -> Iterator[tuple[str, Table]]:
+def list_measured_tables(comparison: Compared) -> Iterator[tuple[str, Table]]:
     """Yield the tables of results, each after the name of its metric."""
     for measure in sorted(comparison.measures, key=lambda measure: measure.metric in RANKED_ON_REQUEST):
         yield measure.name, _build_metric_table(comparison, measure, ["difference", "p", "p (Holm)"])
@@ -101,7 +100,7 @@ def list_measured_tables(comparison: Comparison) -> Iterator[tuple[str, Table]]:
         yield from ((curves.metric, table) for table in list_budget_tables(comparison._results, curves.metric, level))
 
 
-def _build_metric_table(comparison: Comparison, measure: ComparisonMetric, tests: Sequence[str]) -> Table:
+def _build_metric_table(comparison: Compared, measure: ComparisonMetric, tests: Sequence[str]) -> Table:
     period = build_final_values_caption(comparison.last, comparison.count_evaluations_in_final_mean(measure))
     paired, seeds = comparison._pair(partial(comparison.values, measure)), len(comparison.seeds)
     shown = [*tests, *["seeds"] * any(mean.count < seeds for mean in paired.intervals.values())]
@@ -132,7 +131,7 @@ def build_metric_table(
     return replace(table, notes=list_caveats({"": results}, metric))
 
 
-def _build_rounds_to_target_table(comparison: Comparison) -> Table:
+def _build_rounds_to_target_table(comparison: Compared) -> Table:
     assert comparison.target is not None, "the comparison has no target"
     target, names, rows = comparison.target, comparison._results.titles, []
     sign = "at least" if higher_is_better(target.metric) else "at most"
@@ -162,7 +161,7 @@ def _build_rounds_to_target_table(comparison: Comparison) -> Table:
     return Table(title, header, tuple(rows))
 
 
-def build_failed_or_empty_runs_table(comparison: Comparison) -> Table | None:
+def build_failed_or_empty_runs_table(comparison: Compared) -> Table | None:
     """Return a table of the runs that failed, stopped learning or are missing from the database, or None."""
     rows = [(e.label, str(e.seed), f"{e.outcome.status}: {e.outcome.error}") for e in comparison.failed]
     empty = ((e, e.outcome.summary.get("empty") or e.outcome.summary.get("unchanged")) for e in comparison.entries)
@@ -173,7 +172,7 @@ def build_failed_or_empty_runs_table(comparison: Comparison) -> Table | None:
     return Table("Runs with problems", ("", "seed", ""), named) if rows else None
 
 
-def build_paper_table(comparison: Comparison) -> Table:
+def build_paper_table(comparison: Compared) -> Table:
     """Return a table with one row per method and one column per metric."""
     results, count = comparison._results, len(comparison.seeds)
     columns: list[tuple[str, str, Sequence[str | CellText]]] = [("", "strategy", [*results.titles.values()])]
@@ -204,7 +203,7 @@ def build_paper_table(comparison: Comparison) -> Table:
     return Table(title, header, tuple(zip(*body, strict=True)), notes, appendix=build_choices_table({"": results}))
 
 
-def build_paper_frame(comparison: Comparison) -> pd.DataFrame:
+def build_paper_frame(comparison: Compared) -> pd.DataFrame:
     """Return the paper's table by label, with unrounded means, intervals and a flag for the best."""
     frame, names = comparison.table.copy(), ["seeds"]
     for measure in comparison.measures:
@@ -217,7 +216,7 @@ def build_paper_frame(comparison: Comparison) -> pd.DataFrame:
     return frame[names].reset_index()
 
 
-def find_significantly_best_strategy(comparison: Comparison, measure: ComparisonMetric) -> str | None:
+def find_significantly_best_strategy(comparison: Compared, measure: ComparisonMetric) -> str | None:
     """Return the strategy that is significantly better than all others by the paired t-test, or None.
 
     Strategies without a finished run are ignored. The result is None if neither high nor low values are better,
@@ -231,7 +230,7 @@ def find_significantly_best_strategy(comparison: Comparison, measure: Comparison
     return replace(paired, level=CONFIDENCE_LEVEL).find_winner(measure.better_direction)
 
 
-def _format_rounds_to_target(comparison: Comparison) -> Iterator[CellText]:
+def _format_rounds_to_target(comparison: Compared) -> Iterator[CellText]:
     """Yield each method's median rounds to the target, with a note if only some of the seeds reached it."""
     for label, runs in comparison.rounds_to_target.items():
         reached = sum(not run.censored for run in runs)
@@ -240,7 +239,7 @@ def _format_rounds_to_target(comparison: Comparison) -> Iterator[CellText]:
         yield median if comparison._is_target_measured(label) else CellText(note=NOT_MEASURED)
 
 
-def build_comparison_panels(comparison: Comparison) -> list[Chart]:
+def build_comparison_panels(comparison: Compared) -> list[Chart]:
     """Return the charts by label: accuracy, loss, paired differences, variance and client scores."""
     results, labels, target = comparison._results, comparison.labels, comparison.target
     measures = {m.name: m for m in comparison.measures if any(results.is_measured(m.metric, label) for label in labels)}

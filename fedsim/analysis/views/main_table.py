@@ -10,7 +10,8 @@ from fedsim.analysis.results.digits import Digits, choose_digits
 from fedsim.analysis.results.main_table import WORSE, Cell, Column, MainTable
 from fedsim.analysis.results.measures import UNREACHED
 from fedsim.analysis.results.run_set import METHOD, format_key_value, shorten_key
-from fedsim.analysis.views.table import CellText, Table
+from fedsim.analysis.views.cells import CellText
+from fedsim.analysis.views.table import Table
 from fedsim.analysis.views.tuning import build_choices_table
 
 if TYPE_CHECKING:

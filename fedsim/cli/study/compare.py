@@ -31,8 +31,9 @@ from fedsim.cli.study.progress import (
 from fedsim.cli.study.progress_line import ProgressLine
 
 if TYPE_CHECKING:
-    from fedsim.analysis.comparison import ComparedRun, Comparison
+    from fedsim.analysis.comparison import Comparison
     from fedsim.analysis.comparison_grid import ComparisonGrid
+    from fedsim.analysis.results.compared import ComparedRun
 
 ANSWER_WIDTH = 100
 

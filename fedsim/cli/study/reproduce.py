@@ -14,7 +14,7 @@ from fedsim.cli.study.progress import exit_on_interrupt_signal, print_dashboard_
 
 if TYPE_CHECKING:
     from fedsim.analysis.cards.result import PaperReproductionResult
-    from fedsim.analysis.comparison import ComparedRun
+    from fedsim.analysis.results.compared import ComparedRun
 
 
 def reproduce(
