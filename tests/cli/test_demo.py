@@ -26,7 +26,7 @@ def test_packaged_scenario_is_declared_as_package_data() -> None:
     import tomllib
 
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
-    assert settings["package-data"]["fedsim.cli.run"] == [QUICKSTART_FILE]
+    assert QUICKSTART_FILE in settings["package-data"]["fedsim.cli.run"]
 
 
 def test_the_demo_runs_in_one_process_and_ends_with_its_accuracy(

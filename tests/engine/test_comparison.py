@@ -11,7 +11,8 @@ import pandas as pd
 import pytest
 
 import fedsim
-from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue
+from fedsim.analysis.comparison import Comparison
+from fedsim.analysis.results.compared import ComparedRun, TargetMetricValue
 from fedsim.analysis.results.paired_statistics import RoundsToTarget
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.comparison import build_comparison_tables

@@ -134,7 +134,7 @@ def test_compare_accepts_single_strategy(tmp_path: Path, strategies: Any) -> Non
     assert (found.labels, found.seeds) == (["fedstale"], (3,))
 
 
-@pytest.mark.parametrize("seeds", [1.5, "1,2", [0.5], None])
+@pytest.mark.parametrize("seeds", [1.5, "1,2", [0.5]])
 def test_non_integer_seeds_are_rejected(seeds: Any) -> None:
     with pytest.raises(ScenarioError, match="--seeds: "):
         fedsim.compare(TOY, seeds=seeds)

@@ -50,7 +50,8 @@ def matrix(graph: Graph, **options: Any) -> np.ndarray[Any, Any]:
 def test_every_topology_is_covered_by_these_tests() -> None:
     members = get_args(get_args(kinds.AnyTopology)[0])
     names = {next(f.default for f in fields(kind) if f.name == "kind") for kind in members}
-    assert names == {*UNDIRECTED, "one_peer_exponential"}
+    # `sampled` depends on who is present; test_churn.py covers it.
+    assert names == {*UNDIRECTED, "one_peer_exponential", "sampled"}
 
 
 @each_graph

@@ -12,7 +12,7 @@ from fedsim.cli import main
 from fedsim.metrics import METRICS, Evaluated, RunEnded
 from fedsim.metrics.registry import MAIN_METRICS, get_display_name
 from fedsim.metrics.sinks.console import ConsoleSink
-from fedsim.service.assets import MetricNamesJavaScriptFile
+from fedsim.service.assets import ASSETS
 from fedsim.store.database import Store
 from tests.metrics.conftest import done, started
 
@@ -47,8 +47,8 @@ def test_run_list_header_uses_display_names(tmp_path: Path, capsys: pytest.Captu
 
 
 def test_dashboard_uses_display_names() -> None:
-    page = MetricNamesJavaScriptFile("fedsim.metrics", "words.js")  # not cached: other tests register more metrics
-    match = re.fullmatch(r"export const TITLES = (\{.*\});\n", page.content.decode())
+    page = ASSETS["words.js"].read()  # not cached: other tests register more metrics
+    match = re.fullmatch(r"export const TITLES = (\{.*\});\n", page.decode())
     assert match is not None
     assert json.loads(match[1]) == {name: get_display_name(name) for name in METRICS}
 

@@ -13,12 +13,13 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedsim.analysis.comparison import ComparedRun, Comparison
+from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.render.figures import render_vector_figure
 from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.render.layout import COLUMN_WIDTH, TEXT_WIDTH
 from fedsim.analysis.render.markdown import render_markdown
 from fedsim.analysis.render.text import render_csv
+from fedsim.analysis.results.compared import ComparedRun
 from fedsim.analysis.results.confidence_bands import compute_confidence_band
 from fedsim.analysis.results.paired_statistics import paired_difference
 from fedsim.analysis.run_result import RunResult

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 import fedsim
-from fedsim.analysis.comparison import ComparedRun, Comparison
+from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.report import build_report
+from fedsim.analysis.results.compared import ComparedRun
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.comparison import build_comparison_tables, build_paper_table
 from fedsim.metrics import Evaluated, RunEnded

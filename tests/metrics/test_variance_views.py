@@ -11,8 +11,8 @@ import fedsim
 from fedsim.analysis.frames import read_rounds_csv
 from fedsim.analysis.results.digits import Digits
 from fedsim.analysis.results.paired_statistics import paired_difference
+from fedsim.analysis.views.cells import format_difference_with_interval
 from fedsim.analysis.views.comparison import build_comparison_tables
-from fedsim.analysis.views.table import format_difference_with_interval
 from fedsim.metrics import RunEnded
 from fedsim.metrics.sinks.console import format_run_result
 from fedsim.service.app import create_app

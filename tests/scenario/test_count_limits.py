@@ -15,7 +15,7 @@ from tests.scenario.test_idle_settings import BASE
 UNLIMITED = {
     "an interval, a cutoff or a round": """
         after at audit cutoff every interval joins_at lane_bytes last leaves_at max_bytes max_staleness
-        min_characters patience period rounds selection_rounds smooth stride ticks worse_than
+        max_waiting min_characters patience period rounds selection_rounds smooth stride ticks worse_than
     """,
     "an ID or a value": """
         angles arrivals cohorts core held_out labels options pairs rename_labels root_client run_config target

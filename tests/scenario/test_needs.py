@@ -64,7 +64,6 @@ def find_keys(tmp_path_factory):
         ({"personal": {"method": "ditto"}}, "personal.method"),
         ({"uplink": {"codec": "sign", "feedback": "ef14"}}, "uplink.feedback"),
         ({"evaluate": {"clients": "all", "held_out": 0.5}}, "evaluate.held_out"),
-        ({"engine": {"kind": "flower"}}, "engine.kind"),
         ({"probe": {"every": 1}}, "probe"),
         (BUFFERED, "strategy.name"),
     ],

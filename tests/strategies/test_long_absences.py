@@ -73,9 +73,10 @@ def test_the_cutoff_of_an_older_program_keeps_its_meaning():
         (["client.lr_decay=0.95"], []),
         (["strategy={name: fedvarp}"], []),
         (["strategy={name: fedavg, cutoff: 5}"], ["strategy.cutoff"]),
-        (["strategy={name: fedavg}", "compare=[fedavg, fedstale]"], ["compare.1.memory.of"]),
+        (["strategy={name: fedavg}", "compare=[fedavg, fedstale]"], ["strategy.name", "compare.1.memory.of"]),
     ],
 )
 def test_warnings_before_the_run(overrides, keys):
     scenario = LATE | {"strategy": {"name": "fedstale"}, "participation": {"kind": "full"}}
-    assert [one.key for one in find_warnings(from_dict(scenario, ["client.lr_decay=0.9", *overrides]))] == keys
+    scenario["client"] = LATE.get("client", {}) | {"lr_decay": 0.9}
+    assert [one.key for one in find_warnings(from_dict(scenario, overrides))] == keys

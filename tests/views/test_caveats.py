@@ -4,11 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from fedsim.analysis.comparison import ComparedRun, Comparison
+from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.render.html import render_html
 from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.render.markdown import render_markdown
 from fedsim.analysis.render.text import render_text
+from fedsim.analysis.results.compared import ComparedRun
 from fedsim.analysis.results.facts import list_caveats
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.comparison import build_answer, build_paper_table
