@@ -15,6 +15,8 @@ from tests import commands
 from tests.buffered.test_reproducibility import ASYNCHRONOUS, DIGITS, read_results
 from tests.robust.scenarios import REQUIRED_OPTIONS
 
+pytestmark = pytest.mark.slow
+
 FULL = pytest.mark.full
 SMALL = {"data": {"dataset": "digits", "clients": 6}, "client": {"local_steps": 2, "batch_size": 8, "lr": 0.05}}
 METHODS = sorted(set(create_lazy_catalog("fedsim.personal", "method")()) - {"fedbn"})

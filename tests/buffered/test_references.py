@@ -10,6 +10,8 @@ import pytest
 
 import fedsim
 
+pytestmark = pytest.mark.slow
+
 REFERENCES = json.loads(Path(__file__).with_name("references.json").read_text())
 
 

@@ -15,6 +15,8 @@ from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.run import execute_run
 from tests.engine.matrix import full_except
 
+pytestmark = pytest.mark.slow
+
 DIGITS = {
     "name": "buffered",
     "seed": 3,
@@ -93,7 +95,6 @@ def test_refill_after_full_step_equals_synchronous_training(tmp_path):
     assert times[0] == pytest.approx(times[1])
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize("case", full_except(CASES, "scaffold"))
 def test_processes_equal_serial(case, tmp_path):

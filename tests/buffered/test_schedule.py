@@ -70,6 +70,7 @@ def test_only_idle_available_clients_start_and_concurrency_stays_full():
     assert 0.1 < np.mean([job.loss == "crash" for job in jobs]) < 0.3
 
 
+@pytest.mark.slow
 def test_clients_are_dispatched_equally_often():
     clients = [pair[0][0] for pair in pairs(scenario(5, server={"concurrency": 1}), 5000)]
     assert np.bincount(clients) == pytest.approx([1000] * 5, abs=100)
@@ -102,6 +103,7 @@ def test_buffer_fills_although_clients_crash(tmp_path):
 
 
 @pytest.mark.usefixtures("quick_studies")
+@pytest.mark.slow
 def test_strategies_share_schedule_unless_message_sizes_differ(tmp_path):
     settings = scenario(9, server={"buffer": 2}, devices=LOGNORMAL | {"up_bytes_per_s": 2.0}, rounds=20)
     comparison = fedsim.compare(
@@ -111,6 +113,7 @@ def test_strategies_share_schedule_unless_message_sizes_differ(tmp_path):
     assert hashes["fedbuff"] == hashes["ace"] != hashes["scaffold"]
 
 
+@pytest.mark.slow
 def test_saved_and_listed_schedules_reproduce_run(tmp_path, capsys):
     settings = scenario(9, server={"buffer": 2, "concurrency": 6, "max_staleness": 3}, devices=LOGNORMAL, rounds=15)
     settings |= {"data": {"dataset": "digits", "clients": 9}, "model": {"name": "linear"}, "on_client_error": "drop"}

@@ -36,6 +36,7 @@ def trace(text, rounds, folder):
 
 @pytest.mark.parametrize("server", [LISTED, TIMED], ids=["listed", "timed"])
 @pytest.mark.parametrize("strategy", TRACES)
+@pytest.mark.slow
 def test_model_matches_hand_calculation(strategy, server, tmp_path):
     assert trace(f"{TWO}{server}\nstrategy: {strategy}", 4, tmp_path) == pytest.approx(TRACES[strategy], abs=1e-6)
 
@@ -110,6 +111,7 @@ def test_unequal_speeds_bias_the_final_model(strategy, end, lr, rounds, error, t
     assert run.rounds.query("metric == 'params_norm'")["value"].tail(4).mean() == pytest.approx(end, abs=error)
 
 
+@pytest.mark.slow
 def test_probe_measures_bias_and_variance_of_unequal_speeds(tmp_path):
     """The model stays at 1, where the updates are -0.1 and 0.9. Three of four buffers hold the first."""
     strategy = {"name": "fedbuff", "staleness": "constant", "server_lr": 0.0}

@@ -39,6 +39,7 @@ def test_set_option_overrides_the_scenario(scenario: str, capsys: pytest.Capture
     assert capsys.readouterr().out.startswith("split: digits, 10 clients, iid, seed 1\n")
 
 
+@pytest.mark.slow
 def test_plot_is_written_to_the_out_path(scenario: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "split.png"
     data(scenario, out=out)

@@ -111,6 +111,7 @@ def test_closed_stdout_exits_141_without_a_message() -> None:
         "serve --store LONG",
     ],
 )
+@pytest.mark.slow
 def test_a_name_that_is_too_long_is_rejected_before_anything_happens(
     words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

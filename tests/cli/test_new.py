@@ -17,6 +17,7 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_new_scenario_is_valid_and_named(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["new", "my study"]) == 0
     assert "wrote my-study.yaml" in capsys.readouterr().out
@@ -28,6 +29,7 @@ def test_a_new_scenario_is_valid_and_named(capsys: pytest.CaptureFixture[str]) -
 @pytest.mark.parametrize(
     "name", ["a: b", "no", "1e-3", '"quoted"', "# not a comment", "naïve 日本", "false-positive", "{"]
 )
+@pytest.mark.slow
 def test_special_characters_in_the_name_are_quoted(name: str) -> None:
     assert main(["new", name, "--out", "s.yaml"]) == 0
     assert load("s.yaml").name == name

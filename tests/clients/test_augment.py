@@ -90,6 +90,7 @@ def test_black_padding_follows_the_standardization() -> None:
 
 @pytest.mark.parametrize("normalise", [None, "channel"])
 @pytest.mark.parametrize("amount", [{"local_epochs": 2}, {"local_steps": 4}])
+@pytest.mark.slow
 def test_augmented_batched_training_equals_sequential_training(amount: dict[str, int], normalise: Any) -> None:
     data: Partitioned = normalize_data(ragged((2, 6, 6)), normalise)
     work = LocalTrainingConfig(batch_size=4, lr=0.05, lane=1, augment=("crop", "flip"), **amount)

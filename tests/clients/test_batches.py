@@ -124,6 +124,7 @@ counts = st.lists(st.integers(0, 30), min_size=1, max_size=6)
 @given(
     counts, st.sampled_from([EPOCHS, STEPS, LocalTrainingConfig(batch_size=7), *DROPPING]), st.integers(1, 5), st.data()
 )
+@pytest.mark.slow
 def test_a_clients_batches_do_not_depend_on_other_clients(
     counts: list[int], work: LocalTrainingConfig, round: int, data: st.DataObject
 ) -> None:

@@ -80,6 +80,7 @@ def compare_evaluation(model, trainer, data):
         (Cnn(channels=(32, 64), kernel=5, dense=()), (1, 28, 28), {"PooledConvolution"}),
     ],
 )
+@pytest.mark.slow
 def test_built_in_chains_agree_with_the_sequential_kernel(model, shape, forms, monkeypatch):
     data = ragged(shape, COUNTS)
     trainer = compare(model, "convolution", data=data)
@@ -96,6 +97,7 @@ def test_strips_train_in_lanes_and_one_at_a_time(work):
 
 
 @pytest.mark.parametrize("name", ["Tutorial", "Dropping", "classic", "unusual", "deep"])
+@pytest.mark.slow
 def test_custom_chains_agree_with_the_sequential_kernel(name):
     model = load_model(name)
     # The gradients of `unusual` are small, and its update must be far larger than the rounding of its weights.
@@ -112,11 +114,13 @@ def test_custom_chains_agree_with_the_sequential_kernel(name):
         {"augment": ("crop", "flip")},
     ],
 )
+@pytest.mark.slow
 def test_the_options_of_local_training_apply(options, work):
     compare(LeNet(), "convolution", replace(work, **options))
 
 
 @pytest.mark.parametrize("field", ["shift", "start", "frozen"])
+@pytest.mark.slow
 def test_corrections_and_frozen_tensors_apply(field, work):
     start = Trainer(LeNet(), WORK, ragged(SHAPE, COUNTS), 7).create_initial_model()
     rows = np.random.default_rng(0).normal(0, 0.02, (len(CLIENTS), len(start))).astype(np.float32)
@@ -173,6 +177,7 @@ def test_a_result_does_not_depend_on_the_clients_before_it():
         ("Aliasing", {}, None),
     ],
 )
+@pytest.mark.slow
 def test_other_modules_are_tuned_only_where_that_is_safe(name, options, tuning):
     model = load_model(name, **options)
     trainer = compare(model, "sequential" if tuning is None else "tuned_sequential", replace(WORK, local_steps=1))

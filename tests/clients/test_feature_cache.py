@@ -20,6 +20,8 @@ from fedsim.models.modules.frozen_backbone import find_frozen_backbone
 from tests.engine.scattering import scattering_clients
 from tests.models.pretrained import save_model, write_table
 
+pytestmark = pytest.mark.slow
+
 CACHED = "cached features"
 TRIAL = torch.rand((4, 1, 8, 8), generator=torch.Generator().manual_seed(0))
 

@@ -22,6 +22,7 @@ DROPOUT = Written(make=lambda f, c: nn.Sequential(nn.Linear(f, 96), nn.Dropout()
 @pytest.mark.parametrize(
     "options", [{"momentum": 0.9}, {"weight_decay": 0.1}, {"momentum": 0.9, "weight_decay": 0.1}], ids=str
 )
+@pytest.mark.slow
 def test_the_fast_step_keeps_every_bit(model, options, monkeypatch):
     trainer = Trainer(model, replace(WORK, **options), ragged((6,)), seed=7)
     start = trainer.create_initial_model()

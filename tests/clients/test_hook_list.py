@@ -14,6 +14,8 @@ from fedsim.analysis.frames import read_rounds_csv
 from fedsim.core import FedsimError, ScenarioError
 from tests.clients import example_hooks
 
+pytestmark = pytest.mark.slow
+
 FILE = Path(example_hooks.__file__)
 # Powers of two, so that no result is rounded. A step of rate 0.5 takes a client halfway to its center.
 TOY = {

@@ -19,6 +19,8 @@ from fedsim.task.plugin import CustomLoss
 from tests.clients.fakes import collect, ragged
 from tests.clients.test_own_modules import EVERYONE, Written
 
+pytestmark = pytest.mark.slow
+
 WORK = LocalTrainingConfig(kernel="torch", batch_size=4, lr=0.1, local_epochs=1, momentum=0.9, weight_decay=0.01)
 
 

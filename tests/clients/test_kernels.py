@@ -161,6 +161,7 @@ def test_the_reported_loss_is_the_mean_over_local_steps() -> None:
 
 
 @pytest.mark.parametrize("name", KERNELS)
+@pytest.mark.slow
 def test_results_do_not_depend_on_memory_alignment(name: str) -> None:
     model, lane = KERNELS[name]
     trainer = Trainer(model, LocalTrainingConfig(batch_size=4, lr=0.1, lane=lane), ragged((2, 4, 4)), seed=7)
@@ -177,6 +178,7 @@ def test_results_do_not_depend_on_memory_alignment(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", KERNELS)
+@pytest.mark.slow
 def test_a_clients_result_does_not_depend_on_other_clients(name: str) -> None:
     model, lane = KERNELS[name]
     data, work = ragged((2, 4, 4)), LocalTrainingConfig(batch_size=4, lr=0.1, lane=lane, **EVERYTHING)

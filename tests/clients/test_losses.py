@@ -64,6 +64,7 @@ def trained(name: str, model: Model, lane: int, **options: Any) -> Any:
 @pytest.mark.parametrize("options", full_except([{}, MOMENTUM], MOMENTUM), ids=["plain", "momentum"])
 @pytest.mark.parametrize("model", full_except(MODELS, "mlp", "cnn"))
 @pytest.mark.parametrize("name", TASKS)
+@pytest.mark.slow
 def test_batched_training_equals_sequential_training(name: str, model: str, options: dict[str, Any]) -> None:
     lane, alone = (trained(name, MODELS[model], count, **options) for count in (5, 1))
     by_hand = model != "cnn" and TASKS[name][0].has_analytic_gradient

@@ -100,6 +100,7 @@ def test_the_sequential_kernel_equals_torch_optim_exactly(name: str, given: dict
 @pytest.mark.parametrize("clip", [pytest.param(None, marks=pytest.mark.full), 0.7])
 @pytest.mark.parametrize("kernel", full_except(["stack", "vmap"], "stack"))
 @pytest.mark.parametrize(("name", "given"), CASES, ids=str)
+@pytest.mark.slow
 def test_batched_training_equals_sequential_training(
     name: str, given: dict[str, Any], kernel: str, clip: float | None
 ) -> None:

@@ -153,6 +153,7 @@ def test_the_module_check_selects_the_right_kernel(model: CustomModel, kernel: s
         Normalised(dropout=0.0, buffers="frozen"),
     ],
 )
+@pytest.mark.slow
 def test_batched_custom_modules_equal_sequential_training(model: CustomModel) -> None:
     work = replace(WORK, local_steps=None, local_epochs=2, momentum=0.5, clip_norm=1.0)
     alone = collect(trainer(model, replace(work, lane=1)), EVERYONE)

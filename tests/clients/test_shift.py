@@ -59,6 +59,7 @@ def test_a_zero_correction_changes_no_result(kernel: str, work: str) -> None:
 
 @each_kernel
 @pytest.mark.parametrize("work", WORKS)
+@pytest.mark.slow
 def test_batched_and_sequential_kernels_apply_the_same_correction(kernel: str, work: str) -> None:
     lane, loop = trainer(kernel, **WORKS[work]), trainer(kernel, lane=1, **WORKS[work])
     got, wanted = (collect(one, EVERYONE, build_adjustments=shifted(one)).deltas for one in (lane, loop))

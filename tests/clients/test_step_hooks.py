@@ -69,6 +69,7 @@ def make_hook(**methods):
 
 @pytest.mark.parametrize("work", full_except(WORKS, "momentum"))
 @pytest.mark.parametrize("kernel", EXACT)
+@pytest.mark.slow
 def test_chained_hooks_with_a_mask_and_a_shift_agree_with_a_plain_loop(kernel, work):
     trainer, data = build(kernel, **WORKS[work])
     generator = np.random.default_rng(1)
@@ -88,6 +89,7 @@ def test_chained_hooks_with_a_mask_and_a_shift_agree_with_a_plain_loop(kernel, w
 
 
 @pytest.mark.parametrize("kernel", EXACT)
+@pytest.mark.slow
 def test_a_mask_or_a_batch_hook_alone_agrees_with_a_plain_loop(kernel):
     trainer, data = build(kernel)
     mask = np.random.default_rng(1).random((len(COUNTS), trainer.layout.size)) < 0.5
@@ -100,6 +102,7 @@ def test_a_mask_or_a_batch_hook_alone_agrees_with_a_plain_loop(kernel):
 
 
 @pytest.mark.parametrize("kernel", EXACT)
+@pytest.mark.slow
 def test_decay_frozen_and_on_step_take_effect(kernel):
     trainer, _ = build(kernel)
     decayed = train(build(kernel, weight_decay=0.2)[0]).deltas
@@ -143,12 +146,14 @@ def test_extra_passes_keep_the_dropout_masks():
         ({"precision": "bfloat16"}, 0.02),
     ],
 )
+@pytest.mark.slow
 def test_memory_options_keep_the_result(options, tolerance):
     got, wanted = (train(build("vmap", **work)[0], Flip(), Moon(), Sam()).deltas for work in (options, {}))
     np.testing.assert_allclose(got, wanted, atol=tolerance)
 
 
 @pytest.mark.parametrize("kernel", ["stack", "sequential", "convolution"])
+@pytest.mark.slow
 def test_dp_sgd_clips_each_example_of_its_own_batch(kernel):
     trainer, data = build(kernel, local_epochs=None, local_steps=6, batch_size=2)
     seen = []

@@ -249,6 +249,7 @@ def assert_equals_plain_loop(model: Written, work: LocalTrainingConfig) -> str:
 
 
 @pytest.mark.parametrize("construct", CONSTRUCTS, ids=lambda one: one.__name__)
+@pytest.mark.slow
 def test_each_construct_trains_as_in_a_plain_loop(construct: Construct, caplog: pytest.LogCaptureFixture) -> None:
     kernel = assert_equals_plain_loop(model_of([construct]), replace(DECAY, momentum=0.5))
     assert kernel == KERNELS.get(construct, kernel)
@@ -256,6 +257,7 @@ def test_each_construct_trains_as_in_a_plain_loop(construct: Construct, caplog: 
 
 
 @pytest.mark.parametrize("seed", full_except(range(200), 0, 1, 2, 3, 31))
+@pytest.mark.slow
 def test_random_modules_train_as_in_a_plain_loop(seed: int) -> None:
     stream = random.Random(seed)
     # Most constructs force the sequential kernel, so half of the modules use only those that can be batched.
@@ -276,6 +278,7 @@ def test_random_modules_train_as_in_a_plain_loop(seed: int) -> None:
 
 @pytest.mark.parametrize("lane", [1, 3])
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
+@pytest.mark.slow
 def test_a_parameter_without_gradient_does_not_decay_under_fedprox(optimizer: Any, lane: int) -> None:
     trainer = Trainer(model_of([Unused]), replace(DECAY, optimizer=optimizer, proximal_mu=0.1, lane=lane), DATA, SEED)
     updates = trainer.layout.split_into_views(collect(trainer, CLIENTS).deltas)
@@ -296,6 +299,7 @@ def test_a_parameter_without_gradient_does_not_decay_under_fedprox(optimizer: An
     ],
     ids=str,
 )
+@pytest.mark.slow
 def test_sparse_gradients_train_like_dense_ones(options: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
     def updates(*, sparse: bool) -> np.ndarray[Any, Any]:
         def embedding() -> nn.Module:
@@ -310,6 +314,7 @@ def test_sparse_gradients_train_like_dense_ones(options: dict[str, Any], caplog:
 
 
 @pytest.mark.parametrize("construct", [MaxNorm, Flattened, Transposed, NormedEmbedding, scripted])
+@pytest.mark.slow
 def test_a_client_does_not_depend_on_the_clients_before_it(construct: Construct) -> None:
     together = collect(Trainer(model_of([construct]), DECAY, DATA, SEED), CLIENTS).deltas
     alone = collect(Trainer(model_of([construct]), DECAY, DATA, SEED), CLIENTS[-1:]).deltas
@@ -318,6 +323,7 @@ def test_a_client_does_not_depend_on_the_clients_before_it(construct: Construct)
 
 @pytest.mark.parametrize(("stepper", "construct"), [(MlpTrainingStepper, relu_layer), (VmapTrainingStepper, Block)])
 @pytest.mark.parametrize("fault", ["wrong", "raises"])
+@pytest.mark.slow
 def test_a_faulty_kernel_is_replaced_before_training(
     stepper: Any, construct: Construct, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -278,6 +278,7 @@ def choose_kernel(family, middle, kernel="torch", hook=None):
 
 
 @pytest.mark.parametrize("family", ["stack", "dense", "convolution"])
+@pytest.mark.slow
 def test_no_kernel_drops_a_backward_pass_that_is_idle_on_the_trial_batch(family):
     assert choose_kernel(family, lambda x: x) == family
     assert choose_kernel(family, Clip.apply, "auto").endswith("sequential")

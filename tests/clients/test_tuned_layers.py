@@ -105,6 +105,7 @@ def test_evaluation_folds_the_normalizations_that_follow_a_convolution():
     ("name", "buffers"),
     [("Normalized", "average"), ("Normalized", "frozen"), ("Functional", "local"), ("normalized_windows", "average")],
 )
+@pytest.mark.slow
 def test_clients_train_as_with_the_sequential_kernel(name, buffers):
     # Two clients end with a batch of one example.
     model, data, work = load_model(name, buffers=buffers), ragged(SHAPE, COUNTS), replace(WORK, momentum=0.9)

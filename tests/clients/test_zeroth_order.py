@@ -46,6 +46,7 @@ class Quadratic:
         return float(1.5 * ((params.astype(np.float64) - CENTER) ** 2).sum())
 
 
+@pytest.mark.slow
 def test_the_gradient_estimate_is_unbiased_and_has_the_known_variance() -> None:
     runs, gradient = 20_000, -3 * CENTER
     work, start = ZerothOrderWork(runs, 1e-3), np.zeros(SIZE, np.float32)
@@ -75,6 +76,7 @@ def read_cohort_sizes(run: fedsim.Run) -> np.ndarray:
 
 
 @pytest.mark.parametrize(("uplink", "each"), [(None, 4), ({"codec": "log"}, 1)])
+@pytest.mark.slow
 def test_uplink_bytes_do_not_depend_on_the_model_size(uplink: Any, each: int, tmp_path: Path) -> None:
     for model in ({"name": "linear"}, {"name": "mlp", "hidden": [16]}):
         run = fedsim.run({**SCENARIO, "model": model, "uplink": uplink, "rounds": 2}, out=tmp_path / model["name"])

@@ -92,6 +92,7 @@ def test_each_client_gets_its_examples_of_a_given_test_set(write):
 
 
 @pytest.mark.parametrize("write", [write_leaf, write_folders])
+@pytest.mark.slow
 def test_personal_models_are_scored_on_the_given_test_examples(write, caplog):
     # Each client trains on a single label, which none of its test examples has.
     keys = {"data": write(labels=TRAIN + 1, test_labels=(TEST + 1) % 3 + 1), "personal": {"method": "ditto"}}
@@ -159,6 +160,7 @@ def test_scores_on_training_examples_are_marked(caplog):
 
 
 @pytest.mark.parametrize("method", [None, "fedbabu", pytest.param("fedper", marks=pytest.mark.full)])
+@pytest.mark.slow
 def test_fine_tuning_has_a_rate_of_its_own(method):
     keys = BASE | {
         "data": {"dataset": "digits", "clients": 4, "partition": {"kind": "dirichlet", "alpha": 0.1}},
@@ -216,6 +218,7 @@ def test_only_a_run_of_an_earlier_release_keeps_the_head_that_was_declared_last(
         assert build_experiment(scenario).trainer.segments.private_names == {"unused.weight", "unused.bias"}
 
 
+@pytest.mark.slow
 def test_apfl_scores_its_mixture_with_that_model_s_statistics():
     Path("own.py").write_text("""import numpy as np
 from torch import nn

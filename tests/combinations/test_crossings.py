@@ -19,6 +19,8 @@ from fedsim.scenario import from_dict
 from tests.plugins.test_client_examples import read_model
 from tests.plugins.test_every_hook import BASE
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def run(tmp_path):

@@ -20,6 +20,8 @@ from fedsim.strategies.mifa import MIFA
 from tests.combinations.held_out import check_held_out_clients_change_nothing
 from tests.robust.scenarios import REQUIRED_OPTIONS
 
+pytestmark = pytest.mark.slow
+
 P = [0.9, 0.8, 0.7, 0.6, 0.5, 0.4]
 HELD_OUT = draw_held_out_clients(0.34, 6, seed=0)
 TRAINING = np.flatnonzero(~HELD_OUT).tolist()

@@ -55,6 +55,7 @@ def read_seconds(result):
         ({"server": {"kind": "buffered", "buffer": 2}, "faults": {"nan": 0.5}}, "num_crashed"),
     ],
 )
+@pytest.mark.slow
 def test_a_reply_that_the_server_discards_is_counted(sections, discarded, run):
     result = run(**sections, on_client_error="drop")
     assert read(result, discarded).any()
@@ -97,6 +98,7 @@ def test_a_first_upload_under_ef21_can_miss_the_deadline(run):
         {"server": {"kind": "buffered", "arrivals": [[[step % 3, step]] for step in range(8)]}},
     ],
 )
+@pytest.mark.slow
 def test_a_buffered_server_waits_for_the_bytes_that_it_counts(sections, run):
     result = run(**sections, rounds=8, uplink=EF21, devices=UPLINK)
     assert read(result, "bytes_up")[0] >= MODEL
@@ -111,6 +113,7 @@ def test_a_buffered_run_of_an_earlier_release_keeps_its_schedule():
 
 
 @pytest.mark.parametrize(("server", "clients"), [({"kind": "rounds"}, 4), (ONE_AT_A_TIME, 1)])
+@pytest.mark.slow
 def test_arrays_of_any_size_travel_with_the_model(server, clients, run, tmp_path):
     sections = {
         "strategy": {"name": plugin("messages.py:Broadcasts"), "first": 2},

@@ -45,6 +45,7 @@ def test_mifa_equals_a_plain_loop(schedule, tmp_path):
 
 
 @pytest.mark.parametrize("strategy", ["fedvarp", "ca2fl", "ace", {"name": "fedstale", "probabilities": [0.5] * 3}])
+@pytest.mark.slow
 def test_the_running_mean_stays_that_of_the_rescaled_updates(strategy, tmp_path):
     drifts = run(strategy, SCHEDULES["twice in a buffer"], tmp_path / "run").read("memory_drift")
     assert len(drifts) == 5

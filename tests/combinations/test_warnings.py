@@ -67,6 +67,7 @@ def test_the_reference_names_the_strategies_that_do_not_rescale_by_default():
     assert named == {name for name in strategies if strategies[name].memory_of == "update"}
 
 
+@pytest.mark.slow
 def test_a_private_run_with_batch_norm_is_accepted_after_the_advice_of_its_error(tmp_path):
     write_data(tmp_path)
     data = {"dataset": "npz", "path": str(tmp_path / "data.npz"), "clients": 6}
@@ -103,6 +104,7 @@ def test_flowers_adaptive_clipping_lowers_a_bound_that_clips_every_update(side, 
         (BASE, None),
     ],
 )
+@pytest.mark.slow
 def test_one_line_says_that_clients_of_different_sizes_count_equally(scenario, key, tmp_path, capsys):
     (tmp_path / "case.yaml").write_text(yaml.safe_dump(scenario | {"rounds": 1}))
     assert main(["run", str(tmp_path / "case.yaml"), "--out", str(tmp_path / "run")]) == 0
@@ -124,6 +126,7 @@ def test_one_line_says_that_clients_of_different_sizes_count_equally(scenario, k
         ),
     ],
 )
+@pytest.mark.slow
 def test_a_study_says_once_that_clients_count_equally(command, keys, count, tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("fedsim.study.compare.write_comparison_files", lambda _: None)
     (tmp_path / "case.yaml").write_text(yaml.safe_dump(UNEQUAL | keys | {"rounds": 1}))

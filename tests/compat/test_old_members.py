@@ -24,6 +24,8 @@ from tests.compat.freeze import RELEASES
 from tests.compat.surface import resolve
 from tests.compat.write_files import TOY
 
+pytestmark = pytest.mark.slow
+
 SMALL = TOY | {"name": "small"}
 CODEC = """
 from dataclasses import dataclass

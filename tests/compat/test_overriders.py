@@ -17,6 +17,8 @@ from tests.compat.added_members import find_added_members, list_public_classes
 from tests.plugins.test_client_examples import read_model
 from tests.plugins.test_every_hook import BASE
 
+pytestmark = pytest.mark.slow
+
 REMEDY = "run python -m tests.compat.added_members"
 look_up_as_fedsim = eval("lambda owner, name: getattr(owner, name)", {"__name__": "fedsim.caller"})
 

@@ -69,6 +69,7 @@ def unwrap(member: Any) -> Any:
     return inspect.unwrap(member) if inspect.isfunction(member) else member
 
 
+@pytest.mark.slow
 def test_every_entry_of_the_alias_table_leads_somewhere() -> None:
     def find(reference: str) -> Any:
         module, _, name = reference.partition(":")
@@ -116,6 +117,7 @@ def test_no_built_in_class_uses_the_old_name_of_a_member() -> None:
 
 
 @pytest.mark.parametrize("path", [OLD_IMPORTS, ROOT], ids=["installed", "checkout"])
+@pytest.mark.slow
 def test_the_old_packages_import_with_a_warning_before_fedsim_is_imported(path: Path) -> None:
     done = python(
         "from strategies.fedavg import FedAvg\nfrom strategies.topology import Ring\nimport clients\n"
@@ -152,6 +154,7 @@ def test_the_rule_from_the_first_manual_runs_and_is_probed() -> None:
     assert faded.summary["params_sha256"] == fedsim.run(SMALL).summary["params_sha256"]
 
 
+@pytest.mark.slow
 def test_a_correction_with_the_hook_names_of_0_2_changes_training() -> None:
     Path("old.py").write_text(OLD_CORRECTION)
     two_steps = SMALL | {"client": {"lr": 0.25, "local_steps": 2}}

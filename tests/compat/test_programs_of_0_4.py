@@ -18,6 +18,8 @@ from fedsim.scenario import from_dict
 from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from tests.task.helpers import IMAGES, ROWS, build, find_warnings, make_scenario, train
 
+pytestmark = pytest.mark.slow
+
 POSE = np.arange(16, dtype="f").reshape(4, 4) + 0.5
 POSES = np.tile(POSE, (60, 1, 1))
 LINEAR = {"model__name": "linear"}

@@ -13,6 +13,7 @@ from tests.flower.superlink import read_cohorts
 
 @pytest.mark.parametrize("rule", DEPLOYED)
 @pytest.mark.parametrize("release", sorted(path.name for path in RELEASES.iterdir() if path.name >= "0.5"))
+@pytest.mark.slow
 def test_a_stored_deployment_continues_to_the_result_of_its_release(release, rule, unpack, monkeypatch):
     monkeypatch.setattr("fedsim.flower.rounds.CONNECTION_WAIT_S", 0.0)
     project = unpack(release)

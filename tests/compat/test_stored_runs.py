@@ -28,6 +28,8 @@ from fedsim.study.verify import verify
 from tests.compat.freeze import RELEASES
 from tests.compat.write_files import MORE_ROUNDS, ROUNDS, RUNS, fingerprint
 
+pytestmark = pytest.mark.slow
+
 Unpack = Callable[[str], Path]
 VERSIONS = sorted(path.name for path in RELEASES.iterdir())
 EXACT = ("exact", "schedule", "plugin", "stop")

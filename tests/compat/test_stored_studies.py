@@ -16,6 +16,8 @@ from fedsim.cli import main
 from fedsim.engine.run.folder import RunMetadata
 from tests.compat.freeze import RELEASES
 
+pytestmark = pytest.mark.slow
+
 Unpack = Callable[[str], Path]
 each_release = pytest.mark.parametrize("release", sorted(path.name for path in RELEASES.iterdir()))
 
@@ -100,7 +102,6 @@ def test_the_record_of_a_tuned_card_replaces_its_runs(unpack: Unpack) -> None:
     assert read_card_json(Path("again"))["title"] == "A small card"
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("quick_studies")
 def test_an_interrupted_tuning_continues_with_the_trials_of_its_release(unpack: Unpack) -> None:
     def read_runs(study, pattern, field):

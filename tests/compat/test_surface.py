@@ -93,6 +93,7 @@ def missing_from(name: str, before: dict[str, Any]) -> Iterator[str]:
 
 
 @each_release
+@pytest.mark.slow
 def test_python_names_and_signatures_remain(release: str) -> None:
     names = SNAPSHOTS[release]["python"]
     assert "\n".join(line for name, before in names.items() for line in missing_from(name, before)) == ""

@@ -26,6 +26,8 @@ from fedsim.strategies.fedvarp import FedVARP
 from fedsim.study.conformance import check, describe_check
 from tests.strategies.cases import mark_full_except
 
+pytestmark = pytest.mark.slow
+
 CODE = '''
 import itertools
 from dataclasses import dataclass
@@ -268,7 +270,6 @@ CORRECT = (
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "plugin_ref", mark_full_except(CORRECT, CORRECT[0], "./own.py:Local", "stock:flower=FedAdam", "mime-lite")
 )
@@ -339,6 +340,7 @@ PROCESSES = {
 
 
 @pytest.mark.parametrize("process", mark_full_except(PROCESSES, "bernoulli", "markov", "cyclic"))
+@pytest.mark.quick
 def test_built_in_processes_pass_the_checks(process: Participation) -> None:
     assert [verdict for law in PARTICIPATION_CHECKS if not (verdict := law(process.process)).holds] == []
 
@@ -352,18 +354,17 @@ FORMS: dict[str, Rule] = {name: kind() for name, kind in get_catalog().items() i
 del FORMS["fltrust"]  # It trains the model on the server, so only `fedsim check` can test it, in a run.
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rule", FORMS.values(), ids=FORMS)
 def test_built_in_rules_pass_the_checks(rule: Rule) -> None:
     assert [verdict for law in (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS[:-1]) if not (verdict := law(rule)).holds] == []
 
 
+@pytest.mark.quick
 def test_verdict_has_the_name_of_its_check() -> None:
     for law in (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS):
         assert law(FedAvg()).name == describe_check(law)[0]
 
 
-@pytest.mark.slow
 def test_exit_code_reports_the_outcome(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

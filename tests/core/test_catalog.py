@@ -20,6 +20,8 @@ from fedsim.metrics import METRICS, config, measured, registry, sinks
 from fedsim.participation import processes
 from fedsim.scenario import dump_json_schema, from_dict
 
+pytestmark = pytest.mark.slow
+
 STRATEGY = """
 from dataclasses import dataclass
 from typing import Literal

@@ -295,6 +295,7 @@ class Hub:
         return {name: values[place] for name, values in self.columns.items()}
 
 
+@pytest.mark.slow
 def test_a_hugging_face_dataset_gives_its_columns() -> None:
     rows = Hub(text=np.array(["a"] * 30), v=X, w=Y * 2, label=WORDS[Y])
     for found in (rows, {"train": rows}):

@@ -26,6 +26,7 @@ def write_scenario(root, splits):
 
 
 @pytest.mark.parametrize("splits", [["images"], ["train"], ["train", "val"], ["train", "val", "test"]])
+@pytest.mark.slow
 def test_only_the_training_folders_are_trained_on(splits, tmp_path):
     scenario = write_scenario(tmp_path / "office", splits)
     data = from_dict(scenario).load_data()

@@ -187,6 +187,7 @@ def test_the_layout_of_tiny_imagenet() -> None:
 
 
 @pytest.mark.parametrize("damage", ["text", "truncated", "empty", "huge"])
+@pytest.mark.slow
 def test_an_unreadable_image_is_named(damage: str, capsys: pytest.CaptureFixture[str]) -> None:
     shutil.copytree("photos/green", "held/green")
     file = Path("photos/red/3.png")
@@ -250,6 +251,7 @@ def test_the_hash_covers_content_and_class_but_not_the_location(capsys: pytest.C
     ],
 )
 @pytest.mark.usefixtures("quick_hosts")
+@pytest.mark.slow
 def test_a_resumed_run_on_any_engine_equals_the_serial_one(engine: str, request: pytest.FixtureRequest) -> None:
     whole = fedsim.run(scenario(), rounds=4, out="whole")
     address = {"address": request.getfixturevalue("cluster")} if engine == "ray" else {}

@@ -97,6 +97,7 @@ def test_one_step_reads_few_items() -> None:
     ],
     ids=["lanes", "augmented", "per-client"],
 )
+@pytest.mark.slow
 def test_lazy_training_is_bitwise_identical_to_training_in_memory(sections: dict[str, Any]) -> None:
     normalise = {"mean": [0.4, 0.5, 0.6], "std": [0.2, 0.3, 0.4]}
     data = section(Pictures(70), normalise=normalise, partition={"kind": "quantity"}, test_per_client=0.3)
@@ -112,6 +113,7 @@ PARTITIONS: dict[str, dict[str, Any]] = {
 
 # These two read an attribute of the dataset. The next test and test_shifts.py cover them.
 @pytest.mark.parametrize("kind", sorted(get_catalog().keys() - {"natural", "domains", "indices"}))
+@pytest.mark.slow
 def test_every_partition_equals_that_of_data_in_memory(kind: str) -> None:
     assert_same_examples(
         section(Pictures(240), clients=4, partition={"kind": kind, **PARTITIONS.get(kind.replace("_", "-"), {})})
@@ -154,6 +156,7 @@ def test_channel_statistics_are_those_of_the_training_set() -> None:
     np.testing.assert_allclose([lazy.mean, lazy.std], [eager.mean, eager.std], rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_hugging_face_datasets() -> None:
     images = [Image.fromarray(np.random.default_rng(k).integers(0, 256, (5, 6, 3), np.uint8)) for k in range(30)]
     table = datasets.Dataset.from_dict({"image": images, "label": [0, 1] * 15, "site": list("abc") * 10})
@@ -213,6 +216,7 @@ def fail() -> None:
         (lambda: np.zeros(3), "pair"),
     ],
 )
+@pytest.mark.slow
 def test_a_bad_item_is_named_when_it_is_read(broken: Any, cause: str) -> None:
     with pytest.raises(ScenarioError, match=rf"data\.dataset: .*item 5 .*{cause}"):
         trained(section((Pictures(60, broken=broken), Pictures(4))))
@@ -334,6 +338,7 @@ def test_other_engines_equal_the_serial_engine(engine: str, model: str, request:
 
 
 @pytest.mark.parametrize("client", [BASE["client"], {"work": "./mine.py:Work", "local_epochs": 1, "batch_size": 4}])
+@pytest.mark.slow
 def test_a_resumed_run_equals_an_uninterrupted_one(client: Any) -> None:
     Path("mine.py").write_text(CODE)
     whole, _ = trained(JITTERED, rounds=4, client=client)
@@ -342,6 +347,7 @@ def test_a_resumed_run_equals_an_uninterrupted_one(client: Any) -> None:
     assert main(["verify", "run"]) == 0
 
 
+@pytest.mark.slow
 def test_a_run_on_an_object_resumes_with_that_object() -> None:
     whole, _ = trained(section(Pictures(40, noisy=True)), rounds=4)
     trained(section(Pictures(40, noisy=True)))

@@ -70,6 +70,7 @@ def test_each_way_to_save_a_mask_gives_its_classes(tmp_path, masks, draw):
 
 
 @pytest.mark.parametrize(("step", "ignored", "warns"), [(127, 254, True), (127, 2, False), (1, 255, False)])
+@pytest.mark.slow
 def test_ignoring_a_gray_level_that_was_renumbered_warns(tmp_path, caplog, step, ignored, warns):
     write(tmp_path, step * LABELS)
     scenario = make(tmp_path, {"clients": 2, "masks": True}, rounds=1, task={"ignore_index": ignored})
@@ -100,6 +101,7 @@ def test_a_binary_jpeg_mask_is_thresholded(tmp_path, caplog):
         ),
     ],
 )
+@pytest.mark.slow
 def test_folders_train_bit_for_bit_as_the_same_arrays(tmp_path, path, data, sections):
     write(tmp_path, LABELS, with_palette, path)
     np.savez(tmp_path / "d.npz", x=IMAGES, y=LABELS, client=np.arange(12) // 6)

@@ -112,6 +112,7 @@ def test_a_constant_channel_is_not_scaled() -> None:
     [{"data.normalise": "channel"}, {"client.augment": ["flip"]}, {"model": {"name": "cnn"}}],
     ids=["normalise", "augment", "cnn"],
 )
+@pytest.mark.slow
 def test_images_with_channels_last_are_rejected_wherever_channels_count(
     kind: str, change: dict[str, Any], tmp_path: Path
 ) -> None:

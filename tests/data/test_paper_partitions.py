@@ -161,6 +161,7 @@ def test_labels_are_swapped_in_local_test_sets_only() -> None:
         np.testing.assert_array_equal(b.label_counts(), exchanged)
 
 
+@pytest.mark.slow
 def test_two_tiers_share_each_label_by_a_dirichlet_draw() -> None:
     # the fast tier's part of a label is Beta(t s, t (1 - s)): mean s, variance s (1 - s) / (t + 1)
     labels = np.zeros(400, np.int64)

@@ -34,6 +34,7 @@ def test_the_first_line_of_a_docstring_is_a_sentence(config: type) -> None:
     assert str(config.__doc__).splitlines()[0].endswith(".")
 
 
+@pytest.mark.slow
 def test_configs_load_neither_a_framework_nor_a_plotting_library() -> None:
     heavy = "{'sklearn', 'matplotlib', 'pandas', 'torch', 'flwr', 'ray', 'pydantic', 'scipy'}"
     code = f"import sys, fedsim.data; sys.exit(str({heavy} & set(sys.modules)) if {heavy} & set(sys.modules) else 0)"
@@ -113,6 +114,7 @@ def test_digits_report_that_scikit_learn_is_missing(monkeypatch: pytest.MonkeyPa
         Digits(clients=2).load(seed=1)
 
 
+@pytest.mark.slow
 def test_digits_load_without_importing_scikit_learn() -> None:
     made = "from fedsim.data.digits import Digits; Digits(clients=3).load(1)"
     code = f"import sys; {made}; sys.exit('sklearn' in sys.modules)"
@@ -125,6 +127,7 @@ def test_digits_load_without_importing_scikit_learn() -> None:
     fraction=st.floats(0.05, 0.9),
     seed=st.integers(0, 99),
 )
+@pytest.mark.slow
 def test_the_held_out_split_is_stratified_by_label(labels: list[int], fraction: float, seed: int) -> None:
     y = np.array(labels)
     train = hold_out_stratified_test_set(y, fraction, seed)

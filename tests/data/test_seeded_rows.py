@@ -78,6 +78,7 @@ def updates(data: Any, lane: int, round: int = 1, batch_size: int = 4) -> np.nda
 
 
 @pytest.mark.parametrize("noise", ["numpy", "torch", "python"])
+@pytest.mark.slow
 def test_the_draws_do_not_depend_on_the_lane_or_on_earlier_draws(noise: str) -> None:
     data = SeededClientData(Noisy(noise), seed=1)  # type: ignore[arg-type]
     first = updates(data, 3)
@@ -105,6 +106,7 @@ def write(generator: str) -> None:
     Path("s.yaml").write_text(SCENARIO)
 
 
+@pytest.mark.slow
 def test_a_run_repeats_and_verifies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     write("np.random")

@@ -277,6 +277,7 @@ def test_bad_input_names_its_key(partition, source, key):
         ({"kind": "label_noise", "share": 0.34, "who": "last", "rate": 1, "mode": "pair"}, [1.035674, -0.590604]),
     ],
 )
+@pytest.mark.slow
 def test_the_trace_of_a_small_classifier(outer, row, tmp_path):
     (tmp_path / "six.csv").write_text("a,b,label\n1,0,0\n2,1,0\n0,1,1\n1,2,1\n-1,0,2\n1,-2,2\n")
     keys = scenario(

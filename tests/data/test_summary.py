@@ -57,12 +57,14 @@ def test_the_plot_is_drawn_for_any_number_of_labels(classes: int) -> None:
     assert plot_partition(summarize_labels(data), "name", "what").startswith(PNG)
 
 
+@pytest.mark.slow
 def test_the_plot_is_the_same_every_time() -> None:
     summary: Any = summarize_labels(Digits(clients=10).load(seed=1))
     assert plot_partition(summary, "name", "what") == plot_partition(summary, "name", "what")
 
 
 @pytest.mark.parametrize("title", ["costs $5 and $x_{", "n" * 200], ids=["dollars", "long"])
+@pytest.mark.slow
 def test_any_name_may_be_the_title(title: str) -> None:
     assert plot_partition(summary_of([[4, 0], [1, 1]]), title, "what").startswith(PNG)
 

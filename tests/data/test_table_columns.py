@@ -224,6 +224,7 @@ def test_the_number_of_categories_is_limited(count: int, keys: list[str]) -> Non
     assert error_keys(table(features=("code",))) == keys
 
 
+@pytest.mark.slow
 def test_a_stored_run_keeps_the_reading_of_its_release() -> None:
     write(x=X, site=["1.1", "1.10", "2.5", "2.5"] * 5, y=["a", "a ", "b", "b"] * 5)
     data = {"dataset": "table", "path": "t.csv", "label": "y", "client": "site"}
@@ -241,6 +242,7 @@ def test_a_stored_run_keeps_the_reading_of_its_release() -> None:
         assert Text(path="t.txt", window=4, clients=1).load(1).num_classes == 4
 
 
+@pytest.mark.slow
 def test_a_table_with_gaps_and_text_comes_within_two_points_of_scikit_learn() -> None:
     from sklearn.compose import make_column_transformer
     from sklearn.impute import SimpleImputer

@@ -17,6 +17,8 @@ from tests.engine.matrix import full_except
 from tests.engine.scattering import scattering_clients
 from tests.faults.helpers import assert_as_undisturbed, notices
 
+pytestmark = pytest.mark.slow
+
 SCENARIO = {
     "name": "anywhere",
     "seed": 2,
@@ -85,7 +87,6 @@ def list_failures(run):
     return sorted((one["round"], one["client"], one["kind"]) for one in notices(run) if one["client"] is not None)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize("case", full_except(CASES, "scaffold", "step hooks", "churn", "buffered", "a client raises"))
 def test_scattered_clients_equal_serial(case):

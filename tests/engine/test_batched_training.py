@@ -16,6 +16,8 @@ from fedsim.backends.ray import hosts as ray_hosts
 from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 from fedsim.engine.run.run import execute_run
 
+pytestmark = pytest.mark.slow
+
 SIZES = (3, 17, 8, 1, 30, 12, 5, 9)
 """The number of examples of each client. With a batch size of 8, their step counts and last batches differ."""
 MODELS: dict[str, tuple[tuple[int, ...], dict[str, Any]]] = {
@@ -79,7 +81,6 @@ def test_kernel_is_named_in_log_and_summary(tmp_path: Path, caplog: pytest.LogCa
     assert f"training: {training}" in caplog.messages
 
 
-@pytest.mark.slow
 @pytest.mark.full
 def test_batched_results_do_not_depend_on_number_of_hosts(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     work = {"local_steps": 3, "batch_size": 8, "lr": 0.05, "lane": 2}

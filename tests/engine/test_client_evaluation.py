@@ -127,6 +127,7 @@ def test_first_task_metric_names_client_metrics(tmp_path: Path) -> None:
     assert not any(name.startswith("client_accuracy") for name in final)
 
 
+@pytest.mark.slow
 def test_client_evaluation_keeps_results_and_resumes_identically(tmp_path: Path) -> None:
     plain = fedsim.run(SCENARIO, out=tmp_path / "plain").summary
     evaluated = fedsim.run(SCENARIO, out=tmp_path / "judged", evaluate=EVALUATE).summary

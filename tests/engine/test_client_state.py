@@ -20,6 +20,8 @@ from fedsim.strategies.fedavg import FedAvg
 from tests.engine.matrix import full_except
 from tests.strategies.scripted import population, run_round, run_scripted
 
+pytestmark = pytest.mark.slow
+
 SCENARIO: dict[str, Any] = {
     "name": "named memories",
     "seed": 4,
@@ -40,7 +42,6 @@ STRATEGIES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("strategy", full_except(STRATEGIES, "fedstale-feddyn", "amplified"))
 def test_resumed_run_equals_uninterrupted_run(strategy: str, tmp_path: Path) -> None:
     coarse = {"dtype": "int8", "tier": "disk"} if strategy == "fedstale-feddyn" else {}

@@ -43,6 +43,7 @@ RUNS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("case", RUNS)
+@pytest.mark.slow
 def test_csv_columns_match_reported_metrics(case: str, tmp_path: Path) -> None:
     run = fedsim.run(DIGITS | RUNS[case], out=tmp_path / "run")
     with (run.folder / "rounds.csv").open() as file:

@@ -51,6 +51,7 @@ def test_custom_scaffold_reaches_optimum_where_fedavg_does_not(folder: Path) -> 
     assert fedavg.final["distance"] > 0.05
 
 
+@pytest.mark.slow
 def test_resume_is_identical_and_rejects_changed_file(folder: Path) -> None:
     whole = run(folder, "whole")
     run(folder, "half", rounds=2, checkpoint={"every": 2})

@@ -15,6 +15,8 @@ from fedsim.core import Rule
 from tests.engine.matrix import full_except
 from tests.robust.scenarios import REQUIRED_OPTIONS
 
+pytestmark = pytest.mark.slow
+
 # An odd number of unequal clients, with crashes, lost messages and some empty rounds.
 SCENARIO: dict[str, Any] = {
     "name": "bits",
@@ -88,7 +90,6 @@ def serial(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], tuple[An
     return run_serially
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize("case", full_except(CASES, *ON_PROCESSES))
 def test_worker_processes_equal_serial(case: str, serial: Any, tmp_path: Path) -> None:

@@ -114,6 +114,7 @@ def test_a_list_of_trainable_parameters_is_not_frozen() -> None:
 
 
 @pytest.mark.parametrize("record", [None, {"sha256": "0" * 64, "built_with": "another processor"}])
+@pytest.mark.slow
 def test_run_from_older_release_or_other_machine_resumes(
     record: dict[str, str] | None, capsys: pytest.CaptureFixture[str]
 ) -> None:

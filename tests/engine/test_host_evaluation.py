@@ -19,6 +19,8 @@ from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import EvaluationOnWorkers
 from fedsim.plugins.errors import PluginError
 
+pytestmark = pytest.mark.slow
+
 MODELS = """
 import torch
 from torch import nn

@@ -24,6 +24,8 @@ from fedsim.metrics.sinks.base import Sink
 from fedsim.scenario import from_dict
 from fedsim.study.verify import verify
 
+pytestmark = pytest.mark.slow
+
 
 def build_scenario(kernel="auto", engine=None, rounds=2, **client):
     return from_dict(

@@ -13,6 +13,8 @@ from fedsim.engine.run.run import resume
 from fedsim.scenario import from_dict, scenario_hash
 from tests.engine.matrix import full_except
 
+pytestmark = pytest.mark.slow
+
 SCENARIO: dict[str, Any] = {
     "name": "local",
     "seed": 5,
@@ -42,7 +44,6 @@ def sha(run: Any) -> str:
     return str(run.summary["params_sha256"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scenario", [SCENARIO, GOSSIP], ids=["server", "gossip"])
 def test_resumed_run_equals_uninterrupted_run(scenario: dict[str, Any], tmp_path: Path) -> None:
     fedsim.run(scenario, out=tmp_path / "parts", rounds=3)

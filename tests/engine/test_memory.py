@@ -19,6 +19,8 @@ from fedsim.metrics.events import Event
 from fedsim.metrics.sinks.base import Sink
 from fedsim.scenario import from_dict
 
+pytestmark = pytest.mark.slow
+
 D = 71 * 1409 + 10  # 100,049 parameters: 60 x 1409 + 1409 + 1409 x 10 + 10
 LARGE: dict[str, Any] = {
     "name": "large memories",
@@ -50,7 +52,6 @@ class AllocationSink(Sink):
         self.seen.extend(tracemalloc.get_traced_memory()[0] for event in events if isinstance(event, RoundDone))
 
 
-@pytest.mark.slow
 def test_driver_does_not_hold_stored_updates(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     from fedsim.engine.run.run import execute_run
 
@@ -86,7 +87,6 @@ def in_a_process(scenario: dict[str, Any], out: Path) -> dict[str, Any]:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.full
 def test_disk_storage_saves_ram_and_keeps_results(tmp_path: Path) -> None:
     ram = in_a_process(LARGE, tmp_path / "ram")

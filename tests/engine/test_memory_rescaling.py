@@ -15,6 +15,8 @@ from fedsim.engine.run.run import resume
 from fedsim.scenario import from_dict, scenario_hash
 from tests.engine.matrix import full_except
 
+pytestmark = pytest.mark.slow
+
 FALLING = """
 name: falling
 rounds: 40
@@ -90,7 +92,6 @@ def test_fedstale_does_not_rescale_memories_by_default(tmp_path: Path) -> None:
     "strategy", full_except([{"name": "mifa"}, {"name": "fedvarp"}, IP, {"name": "fedstale"}], 1), ids=str
 )
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-@pytest.mark.slow
 def test_running_mean_does_not_drift_with_decaying_rate(strategy: dict[str, Any], dtype: str, tmp_path: Path) -> None:
     memory = {"of": "gradient", "dtype": dtype, "audit": 2}
     run = fedsim.run({**SCENARIO, "strategy": strategy, "memory": memory, "rounds": 24}, out=tmp_path / "run")

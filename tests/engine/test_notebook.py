@@ -76,6 +76,7 @@ def test_callback_stops_in_same_round_on_worker_processes(end: int, tmp_path: Pa
 
 
 @pytest.mark.parametrize("last", [3, 4])
+@pytest.mark.slow
 def test_callback_error_names_its_line_and_run_can_resume(last: int, tmp_path: Path) -> None:
     def wrong(round: int, metrics: dict[str, float]) -> None:
         if round == last:

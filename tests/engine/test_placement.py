@@ -17,6 +17,7 @@ def find_longest_first_ideal(seconds, hosts):
 
 
 @given(st.lists(st.integers(0, 300), min_size=1, max_size=40), st.integers(1, 4), st.integers(1, 9))
+@pytest.mark.slow
 def test_free_moves_reach_the_longest_first_ideal_and_never_add_time(seconds, nodes, hosts):
     homes = [k % nodes % hosts for k in range(len(seconds))]
     places = place_longest_first(seconds, [0.0] * len(seconds), homes, range(hosts))
@@ -48,6 +49,7 @@ def test_clients_stay_unless_moving_gains_more_than_it_costs(example_s, update_b
 
 
 @given(st.lists(st.integers(1, 60), min_size=1, max_size=12), st.integers(1, 3), st.integers(1, 6))
+@pytest.mark.slow
 def test_waves_are_bounded_and_keep_each_lane_whole_and_in_order(lanes, width, hosts):
     cells = [(request, lane) for request, count in enumerate(lanes) for lane in range(count) for _ in range(width)]
     pieces = [Piece(0, number, request, lane, 1, 10) for number, (request, lane) in enumerate(cells)]

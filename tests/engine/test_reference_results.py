@@ -47,6 +47,7 @@ BY_HAND = {
 
 
 @pytest.mark.parametrize("strategy", BY_HAND)
+@pytest.mark.slow
 def test_toy_run_matches_hand_calculation(strategy: str, tmp_path: Path) -> None:
     expected = [float(Fraction(number)) for number in BY_HAND[strategy].split()]
     file, out = tmp_path / "toy.yaml", tmp_path / "run"
@@ -62,6 +63,7 @@ def test_toy_run_matches_hand_calculation(strategy: str, tmp_path: Path) -> None
         assert params["point"].item() == points[-1]
 
 
+@pytest.mark.slow
 def test_toy_scenario_matches_values_in_its_comment(tmp_path: Path) -> None:
     file = Path("scenarios/toy.yaml")
     row = next(line for line in file.read_text().splitlines() if line.startswith("#   point"))
@@ -91,6 +93,7 @@ def test_full_participation_with_one_step_equals_gradient_descent(tmp_path: Path
 
 
 @pytest.mark.parametrize("work", [{"local_steps": 3}, {"local_epochs": 2}], ids=["steps", "epochs"])
+@pytest.mark.slow
 def test_fedavg_on_digits_equals_a_plain_pytorch_loop_over_the_same_batches(
     work: dict[str, int], tmp_path: Path
 ) -> None:

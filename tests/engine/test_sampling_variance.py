@@ -337,6 +337,7 @@ MISSING = {
 
 
 @pytest.mark.parametrize(("changes", "reason"), MISSING.values(), ids=MISSING)
+@pytest.mark.slow
 def test_without_an_estimate_the_summary_gives_the_reason(changes, reason, tmp_path):
     run = fedsim.run(TOY | changes, out=tmp_path / "run")
     assert reason in run.summary[NAME]["missing"]
@@ -349,6 +350,7 @@ def test_a_stop_condition_on_a_missing_estimate_is_rejected(tmp_path):
 
 
 @pytest.mark.parametrize(("name", "select"), [("fedvarp", None), ("fedau", {"size": 3})])
+@pytest.mark.slow
 def test_a_resumed_run_continues_its_observed_rates(name, select, tmp_path):
     schedule = {"kind": "schedule", "cohorts": [[0, 1, 4], [1, 3], [0, 2, 3]], "select": select}
     scenario = TOY | {"participation": schedule, "strategy": {"name": name}, "checkpoint": {"every": 4}}
@@ -366,6 +368,7 @@ class Reporting(TwoSums):
         return *super().step(state, cohort, sums), metrics
 
 
+@pytest.mark.slow
 def test_a_rules_own_metric_of_that_name_wins_also_after_a_resume(tmp_path):
     scenario = TOY | {"checkpoint": {"every": 3}, "evaluate": {"every": 1}}
     fedsim.run(scenario, strategy=Reporting(), rounds=3, out=tmp_path / "run")

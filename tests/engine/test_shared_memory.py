@@ -32,6 +32,7 @@ def shared() -> Any:
     made.close()
 
 
+@pytest.mark.slow
 def test_other_process_reads_written_arrays(shared: SharedMemory) -> None:
     arrays = [np.arange(5, dtype=np.float32), np.linspace(0, 1, 1001), np.zeros((0, 3)), np.array(7.0)]
     for array, posted in zip(arrays, shared.write(arrays), strict=True):

@@ -50,6 +50,7 @@ def warned_keys(caplog):
         ),
     ],
 )
+@pytest.mark.slow
 def test_each_cause_is_reported_once(run, caplog, changes, key):
     assert "unchanged" in run(**changes).summary
     assert warned_keys(caplog) == [key]
@@ -66,6 +67,7 @@ def test_each_cause_is_reported_once(run, caplog, changes, key):
         },
     ],
 )
+@pytest.mark.slow
 def test_ordinary_pauses_are_not_reported(run, caplog, changes):
     assert "unchanged" not in run(**changes).summary
     assert not warned_keys(caplog)
@@ -82,6 +84,7 @@ def test_a_step_that_rounds_to_nothing_is_reported(run, caplog):
 
 
 @pytest.mark.parametrize("strategy", ["fedavg", "mifa"])
+@pytest.mark.slow
 def test_extending_a_run_past_its_schedule_warns(run, caplog, strategy):
     short = run(rounds=4, client={"schedule": COSINE}, checkpoint={"every": 2}, strategy={"name": strategy})
     assert not warned_keys(caplog)
@@ -133,6 +136,7 @@ def test_a_run_of_an_earlier_release_keeps_its_count_and_is_flagged(run):
 
 @pytest.mark.parametrize(("round_s", "warns"), [(1, True), (500, False), (5000, True)])
 @pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.slow
 def test_a_run_warns_if_the_clocks_of_devices_and_trace_part(run, caplog, tmp_path, round_s, warns, is_nested):
     (tmp_path / "t.csv").write_text("client,start_s,end_s\n0,0,5\n1,0,5\n")
     trace = {"kind": "trace", "file": str(tmp_path / "t.csv"), "round_s": round_s}

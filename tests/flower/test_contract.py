@@ -60,6 +60,7 @@ def train(strategy, grid, rounds=4, **config):
 
 @pytest.mark.parametrize("key", [None, KEY])
 @pytest.mark.parametrize("wrapper", WRAPPERS)
+@pytest.mark.slow
 def test_clients_receive_the_noisy_models_of_flowers_fedavg(wrapper, key):
     strategies = wrap(wrapper, ours()), wrap(wrapper, flower.FedAvg(1.0, 0.0)), wrap(wrapper, ours(), noise=0.0)
     found, expected, plain = (train(one, SuperLink(NODES, key, descend, list_mods(wrapper))) for one in strategies)
@@ -135,6 +136,7 @@ def test_round_with_too_few_valid_updates_for_the_noise_is_dropped(between, logg
 
 @pytest.mark.parametrize("key", [None, KEY])
 @pytest.mark.parametrize("mod", MODS)
+@pytest.mark.slow
 def test_mod_acts_as_under_flowers_fedavg(mod, key):
     strategies = ours(), flower.FedAvg(1.0, 0.0)
     found, expected = (train(one, SuperLink(NODES, key, descend, [MODS[mod]]), clipping_norm=0.1) for one in strategies)

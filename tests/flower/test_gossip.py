@@ -232,6 +232,7 @@ def test_replay_has_the_graph_without_its_file_or_the_identities(identities, tex
 
 
 @pytest.mark.parametrize("dtype", ["f2", "f4", "f8"])
+@pytest.mark.slow
 def test_resumed_models_keep_their_types_and_constants(dtype, tmp_path):
     def train(rounds, out):
         grid = SuperLink(NODES, KEY, lambda x, client: x * 0.9 + client / 7 if x.shape == (1, 5) else x)

@@ -33,6 +33,7 @@ def test_names_with_unequal_weights_need_a_list(logged):
 
 @pytest.mark.parametrize("key", [KEY, "site"])
 @pytest.mark.parametrize("rule", ["fedvarp", "fedau"])
+@pytest.mark.slow
 def test_restarts_change_nothing(key, rule, logged):
     expected = deploy(SuperLink(ORDERED, step=descend), rule, 6, {2: {500: 0, 600: 1}, 3: {500: 0}, 4: ORDERED})
     changes = {2: {700: 0, 500: 1}, 3: {30: 0}, 4: {30: 0, 10: 1, 20: 2}}

@@ -30,6 +30,7 @@ def train(step, arrays, rule="fedavg", rounds=3, **options):
 
 @pytest.mark.parametrize("more", [{}, {"double": np.array([0.1, 1e300, -np.inf])}])
 @pytest.mark.parametrize("rule", ["fedavg", "fedvarp", "fedadam", "median", "geometric_median", "fedexp"])
+@pytest.mark.slow
 def test_constant_arrays_arrive_unchanged_also_after_resuming(rule, more, tmp_path, logged):
     def step(values, client):
         return values + 1 if values.shape == (5,) else values

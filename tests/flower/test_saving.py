@@ -43,6 +43,7 @@ def out(tmp_path):
 
 
 @pytest.mark.parametrize(("rule", "options"), RULES)
+@pytest.mark.slow
 def test_resumed_deployment_equals_an_unbroken_one_and_its_replay(rule, options, out, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "rule.py").write_text("from fedsim.strategies.fedau import FedAU\nclass Mine(FedAU): ...\n")
@@ -80,6 +81,7 @@ def test_finished_deployment_returns_its_model_without_nodes(out):
     assert json.loads((out / "summary.json").read_text())["final"]["round"] == 2
 
 
+@pytest.mark.slow
 def test_crash_at_any_write_loses_no_finished_round(tmp_path, monkeypatch):
     def train(out):
         return deploy(SuperLink({7: 1}, "partition-id", descend), "fedvarp", 2, out=out)

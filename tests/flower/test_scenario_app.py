@@ -38,6 +38,7 @@ def submit(folder, overrides="", after_round_two=None, scenario=SCENARIO):
     return json.loads((folder / "run" / "summary.json").read_text())["params_sha256"]
 
 
+@pytest.mark.slow
 def test_second_submission_continues_and_may_add_rounds(tmp_path, logged):
     def lose_superlink(grid):
         raise RuntimeError

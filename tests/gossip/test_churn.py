@@ -89,6 +89,7 @@ def run_plain_loop(rule, trained_by_round):
     ],
     ids=["churn", "sampled", "pull", "directed", "dropped edges", "failures"],
 )
+@pytest.mark.slow
 def test_run_equals_a_plain_numpy_loop(keys, run, monkeypatch):
     trained, exchange = [], Gossip.exchange_messages
 
@@ -140,6 +141,7 @@ def test_pulled_model_delays_training(run):
 @pytest.mark.parametrize(
     ("name", "private"), [("fedper", "head"), ("buffers", "nothing"), ("local buffers", "running")]
 )
+@pytest.mark.slow
 def test_pull_copies_only_what_is_shared(name, private, run):
     scenario = change(TABLE, FEATURES[name]) | {
         "strategy": {"name": "gossip", "preset": "churn"},
@@ -168,6 +170,7 @@ def test_churn_ends_within_five_points_of_fedavg(seeds, run):
     assert churn > fedavg - 0.05 > 0.85
 
 
+@pytest.mark.slow
 def test_results_do_not_depend_on_nodes_or_resuming(run):
     scenario = change(CHURN, FAILURES | {"client": {"optimizer": "adam", "lr": 0.1, "local_steps": 2}})
     whole = run(scenario, {"engine.nodes": 1})
@@ -199,6 +202,7 @@ def test_pull_is_rejected_where_it_has_no_meaning(keys):
     ],
     ids=["a half", "a third", "sampled", "asynchronous"],
 )
+@pytest.mark.slow
 def test_run_warns_if_more_than_a_third_are_isolated(keys, warns, run, caplog):
     run(QUADRATIC, {"participation.cohorts": [[0, 2], [], [0, 1], [1, 2]], "rounds": 3} | keys)
     assert ("preset: churn" in caplog.text) == warns

@@ -10,6 +10,7 @@ from tests.gossip.test_pipeline import DIGITS
 from tests.gossip.test_specification import QUADRATIC
 
 
+@pytest.mark.slow
 def test_report_draws_the_graph_with_each_clients_accuracy(run):
     finished = run(DIGITS, {"strategy.evaluate_nodes": 3}).run
     with Store(finished.store) as store:

@@ -209,6 +209,7 @@ def test_stored_run_keeps_its_reading(file):
     ],
     ids=["directed", "contacts", "GraphML"],
 )
+@pytest.mark.slow
 def test_run_sends_one_message_per_arc(text, options, messages, file, run):
     file.write_text(text)
     topology = {"kind": "edges", "path": file.name, **options}

@@ -29,6 +29,7 @@ def list_waiting_rounds(result):
     return sorted({sent for sent, _ in load_inbox(next(result.run.folder.glob("checkpoints/*20")), 2)})
 
 
+@pytest.mark.slow
 def test_mail_for_a_client_that_has_left_is_dropped_and_no_result_changes(run, monkeypatch, caplog):
     dropped = run(MAIL, {"participation": GROUPS})
     assert "max_waiting" not in caplog.text
@@ -46,6 +47,7 @@ def test_run_warns_once_when_mail_piles_up(run, caplog):
     assert caplog.text.count("strategy.asynchronous.max_waiting") == 1
 
 
+@pytest.mark.slow
 def test_max_waiting_keeps_the_newest_models_also_across_a_resume(run):
     keys = {"strategy.asynchronous.max_waiting": 4}
     half, whole = run(MAIL, keys), run(MAIL, keys | {"rounds": 21})

@@ -128,6 +128,7 @@ models_of = st.integers(2, 6).flatmap(
 
 @given(models_of, st.randoms(use_true_random=False))
 @settings(max_examples=60, deadline=None)
+@pytest.mark.slow
 def test_order_of_models_affects_only_rounding(models: list[list[float]], shuffle: st.DataObject) -> None:
     order = list(range(len(models)))
     shuffle.shuffle(order)  # type: ignore[attr-defined]
@@ -139,6 +140,7 @@ def test_order_of_models_affects_only_rounding(models: list[list[float]], shuffl
 
 @given(models_of, st.sampled_from([0.25, 2.0, 1024.0]))
 @settings(max_examples=60, deadline=None)
+@pytest.mark.slow
 def test_scaling_all_models_by_a_power_of_two_scales_the_result_exactly(
     models: list[list[float]], scale: float
 ) -> None:
@@ -151,6 +153,7 @@ def test_scaling_all_models_by_a_power_of_two_scales_the_result_exactly(
 
 @given(models_of, st.sampled_from([-4.0, 1.0, 16.0]))
 @settings(max_examples=60, deadline=None)
+@pytest.mark.slow
 def test_shifting_one_tensor_shifts_its_result_and_no_other(models: list[list[float]], shift: float) -> None:
     tensors = ParameterTensorSlices.from_layout(Layout(("a", "b"), ((2, 3), (3, 2))), "all")
     plain = np.round(np.asarray(models, np.float64) * 64).astype(np.float32) / 64

@@ -16,6 +16,8 @@ from tests.gossip.test_specification import PATH, QUADRATIC
 from tests.strategies.local_methods.classifier import EXAMPLES, Classifier
 from tests.strategies.local_methods.conftest import MODULE, TABLE
 
+pytestmark = pytest.mark.slow
+
 PLUGINS = Path(__file__).with_name("plugins.py")
 FULL = {"participation": {"kind": "full"}, "rounds": 3}
 COMPLETE = {"name": "gossip", "topology": {"kind": "complete"}, "initialisation": "common"}

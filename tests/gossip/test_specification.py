@@ -48,6 +48,7 @@ ABSENCES = QUADRATIC | {
 
 
 @pytest.mark.parametrize("name", TRACES)
+@pytest.mark.slow
 def test_quadratic_traces(name, run):
     keys, model, sent, seconds = TRACES[name]
     result = run(QUADRATIC, keys)
@@ -58,6 +59,7 @@ def test_quadratic_traces(name, run):
         assert list(result.read("bytes_up").values()) == [32, 16, 0, 36]
 
 
+@pytest.mark.slow
 def test_tracking_brings_every_client_to_the_optimum(run):
     cohorts = PATH["participation"]["cohorts"] * 100
     result = run(QUADRATIC, TRACKING | {"rounds": 400, "participation.cohorts": cohorts})
@@ -73,6 +75,7 @@ def test_tracking_brings_every_client_to_the_optimum(run):
     ],
     ids=["plain", "examples", "fedper"],
 )
+@pytest.mark.slow
 def test_classifier_traces(keys, row, run):
     np.testing.assert_allclose(run(TABLE | PATH, keys).arrays["body.weight"][0], row, atol=1.5e-6)
 
@@ -102,6 +105,7 @@ def test_lossless_codec_changes_no_model(run):
 
 
 @pytest.mark.parametrize("codec", [{"codec": "topk", "k": 2}, {"codec": "randk", "k": 2}], ids=str)
+@pytest.mark.slow
 def test_compressed_averaging_keeps_the_mean_and_reaches_consensus(codec, run):
     result = run(ABSENCES, {"client.lr": 0, "uplink": codec, "strategy.consensus_lr": 0.3, "rounds": 60})
     np.testing.assert_allclose(result.arrays["point"], -CENTERS.mean(axis=0), atol=1e-5)
@@ -116,6 +120,7 @@ def test_weighted_corrections_sum_to_zero_whoever_is_absent(run):
     np.testing.assert_allclose(np.array([3, 2, 1]) @ corrections, 0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_results_do_not_depend_on_nodes_or_resuming(run):
     scenario = change(ABSENCES, TOP | TRACKING | VARIANCE | {"engine.nodes": 1})
     whole, spread = run(scenario), run(scenario, {"engine.nodes": 4})

@@ -11,6 +11,8 @@ from fedsim.strategies.peers import mixing_matrix
 from fedsim.strategies.peers.mixing_matrix import compute_spectral_gap
 from tests.gossip.test_churn import CHURN
 
+pytestmark = pytest.mark.slow
+
 RULES = {
     "path": Gossip(topology=topology.PathGraph()),
     "bipartite": Gossip(self_weight=0),

@@ -17,6 +17,8 @@ from tests import commands
 from tests.engine.matrix import full_except
 from tests.personal.scenarios import NORMALIZED, flatten, read_client_models, read_global_model, read_metric, run_file
 
+pytestmark = pytest.mark.slow
+
 RULES = ["fedavg", "fednova", "scaffold", "fedvarp"]
 COHORTS = [[0, 1, 2, 3, 5], [1, 4], [0, 2, 3, 4, 5], [0, 1, 2, 3]]
 LR = 0.05
@@ -139,7 +141,6 @@ def test_the_flower_engine_equals_the_serial_engine(tmp_path):
     assert_equal_bits(fedsim.resume(tmp_path / "flower"), run_file(tmp_path, CASES["fednova"]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", full_except(CASES, "fedvarp", "native scaffold", "buffered", "carried batches"))
 def test_a_resumed_run_equals_a_whole_one(name, tmp_path):
     scenario = CASES[name] | {"checkpoint": {"every": 2}}
@@ -147,7 +148,6 @@ def test_a_resumed_run_equals_a_whole_one(name, tmp_path):
     assert_equal_bits(resumed, run_file(tmp_path, scenario))
 
 
-@pytest.mark.slow
 def test_runs_that_train_together_keep_their_own_steps(tmp_path, quick_studies):
     scenario = CASES["no deadline"]
     fedsim.sweep(scenario | {"sweep": {"groups.few.client.local_steps": [1, 2]}}, out=tmp_path / "sweep")
@@ -184,7 +184,6 @@ FEATURES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     full_except(FEATURES, "carried batches", "faults", "buffered", "gossip", "flower", "fedrep", "quadratic apfl"),
@@ -235,7 +234,6 @@ def test_fedavg_has_the_bias_that_the_paper_of_fednova_derives(rule, tmp_path):
     assert limit == pytest.approx(np.average(centers, weights=steps if rule == "fedavg" else None), abs=0.005)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("devices", [None, DEVICES], ids=["unequal", "partial"])
 def test_epsilon_counts_the_steps_that_were_taken(devices, tmp_path):
     scenario = CASES["dp_sgd"] | {"devices": devices}

@@ -98,6 +98,7 @@ def product(combined):
 
 
 @pytest.mark.parametrize(("method", "diagonal"), [("hetlora", [2.25, 0.0625]), ("flexlora", [1.5, 0.5])])
+@pytest.mark.quick
 def test_a_round_by_hand(method, diagonal):
     b, a = [np.diag([3.0, 0]), np.diag([0.0, 1])], [np.diag([1.0, 0]), np.eye(2)]
     np.testing.assert_allclose(product(combine(method, b, a, [1, 2], [0.5, 0.5])), np.diag(diagonal), atol=1e-14)
@@ -109,6 +110,7 @@ def test_hetlora_uses_fedavgs_weights_if_all_products_are_zero():
 
 
 @pytest.mark.parametrize("method", ["flexlora", "flora"])
+@pytest.mark.quick
 def test_the_result_depends_only_on_each_clients_product(method):
     generator, ranks, weights = np.random.default_rng(1), [3, 1, 2], [0.5, 0.2, 0.3]
     is_own = np.arange(3) < np.array(ranks)[:, None]

@@ -40,6 +40,7 @@ def sent(**each):
     return Results(runs, {label: [run for run in runs.runs if run.row.name == label] for label in each})
 
 
+@pytest.mark.slow
 def test_curves_are_plotted_against_cumulative_bytes() -> None:
     moved = plot_against_bytes_sent(panel("whole", "coded"), sent(whole=1e6, coded=1e4))
     assert moved is not None

@@ -17,6 +17,8 @@ from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import dump, from_dict
 
+pytestmark = pytest.mark.slow
+
 ALPHA = "data.partition.alpha"
 FINAL = {
     ("fedavg", 0.1): [0.50, 0.60, 0.70],
@@ -214,7 +216,6 @@ def test_labels_stay_text(labeled):
     assert re.sub(r"\\(.)", r"\1", re.split(r"(?<!\\)\|", row)[1]).strip() == LABEL
 
 
-@pytest.mark.slow
 @pytest.mark.needs("pdflatex")
 def test_the_main_table_fits_a_column_in_pdflatex(labeled):
     store_run(labeled / "mifa", "mifa", 1, 0, 0.1, status="diverged")

@@ -52,6 +52,7 @@ def folder(tmp_path, monkeypatch, quick_studies):
         del METRICS[name]
 
 
+@pytest.mark.slow
 def test_a_metric_in_one_file_reaches_every_output(capsys):
     (code,) = re.findall(r"```python\n(.*?)```", MANUAL.read_text(), re.DOTALL)
     Path("sparsity.py").write_text(code)
@@ -84,6 +85,7 @@ def test_a_wrong_declaration_is_rejected(wrong):
         register(Metric("mine", "1", "a metric", **wrong))
 
 
+@pytest.mark.slow
 def test_one_value_is_in_the_table_the_figure_the_csv_file_and_the_rest_reply():
     study = fedsim.compare("s.yaml", ["fedavg"], seeds=2, parallel=1, out="study")
     with Store("fedsim.db") as store:
@@ -100,6 +102,7 @@ def test_one_value_is_in_the_table_the_figure_the_csv_file_and_the_rest_reply():
 
 
 @pytest.mark.parametrize(("rounds", "last"), [(3, 5), (450, 5)])
+@pytest.mark.slow
 def test_a_paper_has_the_same_values_in_its_table_and_its_figures(rounds, last):
     gains = {"fedavg": 0.0, "fedau": 0.1, "mifa": -0.1}
     with Store("fedsim.db") as store:
@@ -129,6 +132,7 @@ def test_a_paper_has_the_same_values_in_its_table_and_its_figures(rounds, last):
         ("dp_epsilon", {"privacy": {"withheld": "a client failed"}}),
     ],
 )
+@pytest.mark.slow
 def test_a_meaningless_score_is_not_measured(metric, summary):
     with Store("fedsim.db") as store:
         for run, about in (("fedavg", {}), ("mifa", summary)):
@@ -139,6 +143,7 @@ def test_a_meaningless_score_is_not_measured(metric, summary):
     assert fedsim.load("fedsim.db").value.tolist() == [0.5, 0.5]
 
 
+@pytest.mark.slow
 def test_every_panel_has_the_band_that_the_caption_names():
     server = {"kind": "buffered", "buffer": 2, "concurrency": 3}
     result = fedsim.compare("s.yaml", ["fedbuff"], seeds=2, parallel=1, evaluate__clients="all", server=server)
@@ -146,6 +151,7 @@ def test_every_panel_has_the_band_that_the_caption_names():
     assert {curve.kind for panel in result.panels for curve in panel.curves.values()} == {"range"}
 
 
+@pytest.mark.slow
 def test_the_runs_of_a_study_are_found(capsys, monkeypatch):
     served = []
 

@@ -64,6 +64,7 @@ def write_outputs(folder, kind):
 
 
 @pytest.mark.parametrize("kind", ["plain", "personalized", "failed"])
+@pytest.mark.slow
 def test_outputs_are_unchanged(tmp_path, kind):
     saved = Path(__file__).with_name("saved_outputs") / f"{kind}.txt"
     assert write_outputs(tmp_path, kind) == saved.read_text(encoding="utf-8")

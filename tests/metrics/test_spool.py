@@ -116,6 +116,7 @@ def test_delivering_a_spool_is_idempotent(store: Store, spool: UndeliveredEventF
     assert store.values() == before == [("a", 1, "train_loss", 1.0), ("a", 2, "train_loss", 7.0)]
 
 
+@pytest.mark.slow
 def test_killed_process_releases_its_lock(spool: UndeliveredEventFile) -> None:
     program = (
         "import os, sys\n"

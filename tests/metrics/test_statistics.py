@@ -1,11 +1,14 @@
 """Adding statistics is associative and commutative, and the update variance computed from them is correct."""
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from fedsim.core.aggregation_requests import NO_STATISTICS, add_training_statistics, sum_statistics_exactly
 from fedsim.engine.round.metrics import compute_update_variance
+
+pytestmark = pytest.mark.slow
 
 # Integers of this size add without rounding, so the properties hold exactly.
 exact = st.dictionaries(st.sampled_from("abc"), st.integers(-(2**40), 2**40).map(float))

@@ -13,6 +13,8 @@ from fedsim.analysis.views.comparison import build_comparison_tables
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 
+pytestmark = pytest.mark.slow
+
 SCENARIO = {
     "name": "s",
     "rounds": 2,
@@ -30,7 +32,6 @@ def folder(tmp_path, monkeypatch, quick_studies):
     Path("s.yaml").write_text(json.dumps(SCENARIO))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("clients", ["all", None])
 def test_one_run(clients, capsys):
     run = fedsim.run("s.yaml", verbose=True, evaluate__clients=clients)

@@ -22,6 +22,8 @@ from fedsim.store.database import Store
 from tests.engine.test_sampling_variance import NAME, README, Reporting
 from tests.service.conftest import Client
 
+pytestmark = pytest.mark.slow
+
 METHODS = {
     "plain": {"name": "fedavg"},
     "faster": {"name": "fedvarp", "server_lr": 2.0, "server_schedule": {"kind": "inverse_sqrt"}},

@@ -109,12 +109,14 @@ def train(net: str, out: str, *settings: str) -> dict[str, Any]:
         return dict(params)
 
 
+@pytest.mark.slow
 def test_a_max_norm_limit_that_never_binds_changes_nothing() -> None:
     limited, plain = train("MaxNorm", "a"), train("Net", "b", "client.lane=1")
     assert np.array_equal(limited["last.weight"], plain["last.weight"])
 
 
 @pytest.mark.parametrize("net", ["TwoNames", "Scripted", "Constants", "Transposed"])
+@pytest.mark.slow
 def test_the_default_lane_gives_the_model_of_lane_one(net: str) -> None:
     default, alone = train(net, "a"), train(net, "b", "client.lane=1")
     for name, value in alone.items():

@@ -106,6 +106,7 @@ def test_shared_memory_and_stale_markers_are_released(tmp_path, monkeypatch):
     assert not file.exists() or "fedsim-frozen" not in os.readlink(file)
 
 
+@pytest.mark.slow
 def test_the_driver_and_a_host_hold_one_base_in_its_own_type():
     experiment = build_experiment(load("s.yaml"))
     host = Host(experiment.build_host_plan(), experiment.data, [0])
@@ -115,6 +116,7 @@ def test_the_driver_and_a_host_hold_one_base_in_its_own_type():
     assert modules[0].base.weight.dtype == torch.bfloat16
 
 
+@pytest.mark.slow
 def test_sharing_does_not_change_the_result(monkeypatch):
     shared = fedsim.run("s.yaml", out="a")
     monkeypatch.setattr(shared_frozen_weights, "MIN_SHARED_MODEL_BYTES", 1 << 40)
@@ -134,6 +136,7 @@ def test_hosts_map_the_drivers_base_and_custom_work_cannot_change_it(quick_hosts
     assert experiment.evaluator._module.base.weight[0, 0] == -1
 
 
+@pytest.mark.slow
 def test_a_forward_pass_that_writes_into_the_base_is_rejected_and_leaves_no_trace():
     expected = fedsim.run("s.yaml", out="a").final["test_loss"]
     with pytest.raises(ScenarioError, match=r"base\.weight"):

@@ -106,6 +106,7 @@ def test_glorot_is_also_called_xavier() -> None:
     )
 
 
+@pytest.mark.slow
 def test_normalization_starts_as_the_identity() -> None:
     for scheme in ("glorot", "torch", "kaiming", "caffe_xavier"):
         found = tensors(ResNet18(init=scheme), (1, 4, 4))

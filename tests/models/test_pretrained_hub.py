@@ -78,6 +78,7 @@ def list_hashed_files(**options):
 
 @pytest.mark.parametrize("knows_listing", [False, True])
 @pytest.mark.parametrize("revision", [None, COMMIT])
+@pytest.mark.slow
 def test_a_model_that_transformers_cached_is_the_same_offline(hub, tmp_path, monkeypatch, revision, knows_listing):
     from huggingface_hub import snapshot_download
 

@@ -83,6 +83,7 @@ def train_one_round(start, x, y, weights, speedups):
         *(full(name, norm) for name in ("resnet18", "vgg11", "mobilenet_v2") for norm in ("batch", "group")),
     ],
 )
+@pytest.mark.slow
 def test_a_round_equals_a_plain_loop(name, norm, tmp_path):
     keys = scenario(tmp_path, {"name": name, "norm": norm}, side=8 if name == "resnet20" else 16)
     experiment = build_experiment(from_dict(keys))

@@ -31,6 +31,7 @@ def assert_tensors_agree(network, found, expected):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow
 def test_a_random_network_has_pytorchs_gradients_statistics_and_outputs(seed):
     module, x, y = draw_network(seed)
     exact = deepcopy(module).double()
@@ -79,6 +80,7 @@ def test_every_byte_is_scaled_as_in_numpy(divisor):
     np.testing.assert_array_equal(network.predict(Batch(examples, 0, 1)), examples.x / np.float32(divisor))
 
 
+@pytest.mark.slow
 def test_the_random_networks_use_every_layer_and_algorithm():
     nodes = [node for seed in QUICK for node in open_network(*draw_network(seed))[0].program.nodes]
     assert {node.kind for node in nodes} == set(Kind)
@@ -90,6 +92,7 @@ def test_the_random_networks_use_every_layer_and_algorithm():
 
 
 @pytest.mark.parametrize("seed", list_seeds(10))
+@pytest.mark.slow
 def test_clipped_gradients_leave_out_an_example_that_is_not_finite(seed):
     module, x, y = draw_network(seed, mixes_examples=False)
     exact = deepcopy(module.eval()).double()
@@ -104,6 +107,7 @@ def test_clipped_gradients_leave_out_an_example_that_is_not_finite(seed):
 
 
 @pytest.mark.parametrize("seed", list_seeds(6))
+@pytest.mark.slow
 def test_the_fused_step_equals_a_step_with_the_stored_gradient(seed):
     module, x, y = draw_network(seed)
     results = []

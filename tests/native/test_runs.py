@@ -20,6 +20,8 @@ from fedsim.core import CapacityError, ScenarioError
 from fedsim.core.errors import NonFiniteError
 from tests.native.networks import open_network
 
+pytestmark = pytest.mark.slow
+
 USER = "tests.native.user_code:"
 NORMALIZED = {"model": {"name": USER + "Normalized"}}
 BUILT_IN = {"model": {"name": "cnn", "channels": [5, 9], "dense": [12]}}
@@ -178,7 +180,6 @@ def test_a_library_that_disagrees_with_pytorch_is_not_used(run, monkeypatch):
         run()
 
 
-@pytest.mark.slow
 def test_the_rounding_of_a_deep_network_is_no_disagreement(run):
     assert read_kernel(run(model={"name": USER + "deep"}, rounds=1, client={"lr": 1e-4})) == "native"
 
@@ -189,7 +190,6 @@ def test_a_tiny_model_is_native_only_on_request(run):
     assert_runs_agree(ours, theirs)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", ["moon", "adam"])
 def test_hosts_and_a_resumed_run_give_the_same_bits(method, run, quick_hosts):
     settings = METHODS[method][1] | {"checkpoint": {"every": 1}}
@@ -212,7 +212,6 @@ def test_a_failed_allocation_is_an_error(run, monkeypatch):
         run(**BUILT_IN)
 
 
-@pytest.mark.slow
 def test_a_signal_interrupts_a_client_that_would_train_for_an_hour():
     x, y, steps = torch.zeros(64, 1000), torch.zeros(64, dtype=torch.int64), 10**6
     network, _ = open_network(torch.nn.Sequential(torch.nn.Linear(1000, 1000)), x, y)

@@ -18,6 +18,8 @@ from tests.clients.test_own_modules import Written
 from tests.native import user_models
 from tests.native.test_runs import assert_runs_agree, read_kernel, read_model
 
+pytestmark = pytest.mark.slow
+
 RELEASE_0_5 = RULES_BY_FORMAT[4]
 
 

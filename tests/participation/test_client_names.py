@@ -64,6 +64,7 @@ def identify(data):
 
 @pytest.mark.parametrize("naming", NAMINGS)
 @pytest.mark.parametrize("kind", ["table", "npz", "split", "image_folder"])
+@pytest.mark.slow
 def test_renaming_and_shuffling_leave_each_client_its_data_availability_device_and_neighbors(tmp_path, kind, naming):
     for seed in range(3):
         rng = np.random.default_rng([seed, len(kind), len(naming)])
@@ -138,6 +139,7 @@ def test_fedscale_devices_are_found_by_their_keys(tmp_path):
         assert (build_experiment(scenario).clock.up_bytes_per_s / 1024).tolist() == keys
 
 
+@pytest.mark.slow
 def test_a_trace_with_names_can_be_fitted(tmp_path):
     windows = [[name, start, start + 3] for name in ("Oslo", "Cork") for start in range(len(name), 60, 7)]
     write(tmp_path / "trace.csv", ["client", "start_s", "end_s"], windows)

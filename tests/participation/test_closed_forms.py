@@ -187,12 +187,14 @@ def test_cyclic_client_with_full_window_is_always_available() -> None:
         assert all(0 in process.cohort(r) for r in range(1, 25))
 
 
+@pytest.mark.slow
 def test_outage_availability_matches_closed_form() -> None:
     config = Outage(rate=0.1, duration=5, share=0.4)
     available = sum(config.process(EnvironmentInfo(seed, 1)).cohort(3).size for seed in range(3000))
     assert_binomial(available, 3000, 0.96**5)
 
 
+@pytest.mark.slow
 def test_outage_affects_clients_jointly() -> None:
     config = Outage(rate=0.1, duration=5, share=0.4)
     both = sum(config.process(EnvironmentInfo(seed, 2)).cohort(1).size == 2 for seed in range(3000))
@@ -232,6 +234,7 @@ def test_all_of_multiplies_the_probabilities_of_its_parts() -> None:
     ],
     ids=lambda config: config.kind,
 )
+@pytest.mark.slow
 def test_observed_rates_match_reported_probabilities(config: Participation) -> None:
     process = config.process(EnvironmentInfo(19, 200))
     assert process.probabilities is not None

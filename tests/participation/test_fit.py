@@ -74,6 +74,7 @@ def test_default_round_length_is_gcd_of_trace_times(tmp_path: Path) -> None:
     assert how == "30 rounds of 60 s"
 
 
+@pytest.mark.slow
 def test_fit_command_prints_yaml_and_saves_plot(tmp_path: Path) -> None:
     trace = write(tmp_path / "t.csv", generate_trace(Markov(probabilities=0.5, activation=0.3), 8, 60), 10)
     arguments = ["fit", trace, "--kind", "markov", "--out", str(tmp_path / "fit.png")]

@@ -141,6 +141,7 @@ def test_correlated_periodic_processes_report_true_probabilities(config: Partici
     ],
     ids=lambda config: config.kind,
 )
+@pytest.mark.slow
 def test_probabilities_are_unknown_if_overlap_cannot_be_counted(config: Participation) -> None:
     assert config.process(EnvironmentInfo(5, 12)).probabilities is None
     assert (
@@ -208,6 +209,7 @@ def test_select_samples_up_to_size_of_available_clients(config: Participation) -
         assert (np.diff(result) > 0).all()
 
 
+@pytest.mark.slow
 def test_select_makes_every_subset_equally_likely() -> None:
     cohort = (0, 2, 3, 5, 6)
     process = Schedule(cohorts=(cohort,), select=ClientSelection(size=2)).process(EnvironmentInfo(1, 8))
@@ -250,6 +252,7 @@ def test_select_reports_probabilities_if_availability_is_deterministic() -> None
         *(pytest.param(*case, marks=pytest.mark.full) for case in ((10, 4, 3), (30, 6, 5), (7, 1, 3))),
     ],
 )
+@pytest.mark.slow
 def test_separation_enforces_minimum_gap_and_reports_rates(n: int, rounds: int, size: int) -> None:
     process = Separation(rounds=rounds, size=size).process(EnvironmentInfo(2, n))
     present = matrix(process, 6000)
@@ -306,6 +309,7 @@ RANDOM_RATES = Bernoulli(probabilities=BetaProbabilities(a=0.3, b=0.3))
     ],
     ids=lambda config: config.kind,
 )
+@pytest.mark.slow
 def test_resampled_cohorts_keep_participation_probabilities(config: Participation) -> None:
     world, draws = EnvironmentInfo(1, 12), 300
     drawn, known = make_cohort_sampler(config, world), config.process(world).probabilities

@@ -12,6 +12,8 @@ from fedsim.participation import schedule_hash
 from fedsim.participation.schedules.file import write_schedule
 from fedsim.scenario import from_dict
 
+pytestmark = pytest.mark.slow
+
 SCENARIO: dict[str, Any] = {
     "name": "replay",
     "seed": 5,

@@ -55,6 +55,7 @@ def list_pairs():
 
 
 @pytest.mark.parametrize(("name", "method"), list_pairs())
+@pytest.mark.slow
 def test_personalization_trains_with_each_other_feature(name, method, tmp_path):
     run = run_file(tmp_path, digits(method, **{"participation": BERNOULLI} | SECTIONS[name]))
     models = read_client_models(run)

@@ -14,6 +14,8 @@ from tests.clients.fakes import full_except
 from tests.faults.victim import run_with_kills
 from tests.personal.scenarios import METHODS, NORMALIZED, assert_identical_models, digits, ref, run_file
 
+pytestmark = pytest.mark.slow
+
 RANDOM = {"participation": {"kind": "bernoulli", "probabilities": 0.6}, "strategy": {"name": "fedstale"}, "rounds": 5}
 CASES = {
     "ditto with a private head": digits({"method": "ditto", "private": ["head"]}, model=NORMALIZED, **RANDOM),
@@ -49,7 +51,6 @@ def test_joined_lanes_of_several_nodes_equal_separate_lanes(method, tmp_path, mo
     assert_identical_models(together, run_file(tmp_path, scenario))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", full_except(CASES, "local in every round"))
 def test_worker_processes_equal_the_serial_engine(name, tmp_path, quick_hosts):
     hosted = run_file(tmp_path, on_engine(CASES[name], {"kind": "processes", "hosts": 2}))

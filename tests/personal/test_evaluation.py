@@ -18,6 +18,8 @@ from fedsim.participation.held_out_clients import draw_held_out_clients
 from fedsim.scenario import from_dict, scenario_hash
 from tests.clients.fakes import full_except
 
+pytestmark = pytest.mark.slow
+
 CODE = """
 import torch
 from torch import nn
@@ -244,7 +246,6 @@ EVERYTHING = SCENARIO | UNEQUAL | FEDPER | {"checkpoint": {"every": 3}}
 EVERYTHING["evaluate"] = {"every": 2, "clients": "all", "last_seen": True, "held_out": 0.2, "personal_epochs": 1}
 
 
-@pytest.mark.slow
 def test_results_are_bitwise_identical_on_hosts_and_after_a_resume(two_hosts):
     expected = fedsim.run(EVERYTHING, out="serial").final
     assert fedsim.run(EVERYTHING, engine=two_hosts | {"nodes": 2}, out="hosts").final == expected

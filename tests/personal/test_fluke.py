@@ -13,6 +13,7 @@ from tests.personal.scenarios import run_file
 
 
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.slow
 def test_client_models_match_fluke(method, tmp_path):
     run = run_file(tmp_path, create_scenario(method))
     with np.load(Path(__file__).with_name("fluke.npz")) as stored:

@@ -17,6 +17,8 @@ from tests.personal.scenarios import (
     run_file,
 )
 
+pytestmark = pytest.mark.slow
+
 BODY, HEAD = 65 * 6, 7 * 10
 
 

@@ -9,6 +9,8 @@ import pytest
 
 from tests.personal.scenarios import read_client_models, read_global_model, ref, run_file
 
+pytestmark = pytest.mark.slow
+
 K, C = np.array([1.0, 3.0]), np.array([0.0, 4.0])
 QUADRATIC = {
     "name": "trace",

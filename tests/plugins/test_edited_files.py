@@ -14,6 +14,8 @@ from fedsim.api import read
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
 
+pytestmark = pytest.mark.slow
+
 OWN = """
 from dataclasses import dataclass
 from functools import cache, wraps

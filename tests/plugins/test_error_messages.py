@@ -224,6 +224,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
+@pytest.mark.slow
 def test_plugin_error_is_one_line_with_its_location(
     project: Path, capsys: pytest.CaptureFixture[str], mistake: str
 ) -> None:

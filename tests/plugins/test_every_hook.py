@@ -99,6 +99,7 @@ def load(tmp_path):
         ("FedAvg", "def get_correction(self): return Fix()", STRATEGY),
     ],
 )
+@pytest.mark.slow
 def test_each_hook_runs_once(load, tmp_path, capsys, caplog, bases, body, key):
     scenario = load(bases, body, key)
     capsys.readouterr()
@@ -110,6 +111,7 @@ def test_each_hook_runs_once(load, tmp_path, capsys, caplog, bases, body, key):
 
 
 @pytest.mark.parametrize("name", HOOK_METHODS)
+@pytest.mark.slow
 def test_a_hook_on_gossip_runs_unless_it_needs_a_server(load, tmp_path, capsys, name):
     scenario = load("Gossip", f"{name} = Hooks.{name}", STRATEGY)
     if name == "mask_parameters":
@@ -151,6 +153,7 @@ def test_each_hook_on_another_plugin_is_named(load, caplog, base, key):
         ("Made", "ask(self, state, cohort)", LISTED),
     ],
 )
+@pytest.mark.slow
 def test_a_method_that_does_not_run_is_named(load, tmp_path, caplog, base, method, key):
     fedsim.run(load(base, f"def {method}: raise AssertionError", key), out=tmp_path / "run")
     assert f"Mine.{method.partition('(')[0]};" in caplog.text

@@ -67,6 +67,7 @@ def test_loss_with_hidden_state_is_rejected(project: Path, capsys: pytest.Captur
     assert re.search(r"\./loss\.py:Sharper .*self\.seen", capsys.readouterr().err)
 
 
+@pytest.mark.slow
 def test_random_loss_is_reproducible_with_a_built_in_model(project: Path) -> None:
     (project / "loss.py").write_text(
         "import torch\nfrom torch.nn.functional import cross_entropy\n\n\n"
@@ -166,6 +167,7 @@ def test_training_that_changes_module_variables_is_rejected(
     assert f"changed {pattern};" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_recreated_functions_and_large_tables_are_not_hidden_state(project: Path) -> None:
     replace_forward(project, "self.norm = lambda v: v / 2\n        return self.two(self.norm(x.flatten(1)))")
     net = (project / "net.py").read_text().replace("SEEN = []", "WORDS = {str(k): k for k in range(50_000)}\nSEEN = []")

@@ -144,6 +144,7 @@ def test_modulated_custom_process_reports_probabilities_if_periodic(process: typ
     assert (None if found is None else found.tolist()) == known
 
 
+@pytest.mark.slow
 def test_object_without_source_must_be_passed_again_to_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     rule = halved(2)
@@ -182,6 +183,7 @@ def test_numpy_scalars_are_accepted_as_rule_options(tmp_path: Path, monkeypatch:
     assert given.summary["params_sha256"] == plain.summary["params_sha256"]
 
 
+@pytest.mark.slow
 def test_arrays_are_hashed_by_content_and_lambdas_are_unhashed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     draw = np.random.default_rng(1)
@@ -201,6 +203,7 @@ def test_arrays_are_hashed_by_content_and_lambdas_are_unhashed(tmp_path: Path, m
         fedsim.resume("c", rounds=3, data={"dataset": arrays, "clients": 4})
 
 
+@pytest.mark.slow
 def test_resume_distinguishes_objects_with_the_same_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     numbers = np.random.default_rng(1).normal(size=(80, 4)).astype(np.float32)
@@ -217,6 +220,7 @@ def test_resume_distinguishes_objects_with_the_same_name(tmp_path: Path, monkeyp
     assert longer.summary["params_sha256"] == whole.summary["params_sha256"]
 
 
+@pytest.mark.slow
 def test_module_instance_is_accepted_and_not_modified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     module = nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
@@ -228,6 +232,7 @@ def test_module_instance_is_accepted_and_not_modified(tmp_path: Path, monkeypatc
     assert longer.summary["params_sha256"] == whole.summary["params_sha256"] != first.summary["params_sha256"]
 
 
+@pytest.mark.slow
 def test_finished_run_is_reused_only_for_the_same_unchanged_objects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,8 @@ from fedsim.engine.experiment import build_experiment
 from tests.plugins.one_class_methods import TwoHeads
 from tests.plugins.test_client_examples import EXAMPLES, read_model
 
+pytestmark = pytest.mark.slow
+
 METHODS = Path(__file__).with_name("one_class_methods.py")
 COHORTS = [[0, 1], [1, 2], [0, 2, 3], [], [0, 1, 2, 3]] * 2
 AMP = {

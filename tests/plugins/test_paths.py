@@ -71,6 +71,7 @@ PLACES = {
 
 
 @pytest.mark.parametrize("place", PLACES)
+@pytest.mark.slow
 def test_a_relative_path_starts_at_the_scenario(project: Path, monkeypatch: pytest.MonkeyPatch, place: str) -> None:
     (project / "code_of_mine.py").write_text(CODE)
     (project / "table.txt").write_text("the scenario's")

@@ -23,6 +23,8 @@ from fedsim.plugins.reference import load_plugin_from_reference
 from fedsim.scenario import dump, from_dict, json_schema, load, scenario_hash, to_mapping
 from fedsim.study.verify import verify
 
+pytestmark = pytest.mark.slow
+
 
 def test_file_references_and_objects_give_identical_runs(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = list(sys.path)
@@ -105,7 +107,6 @@ def test_module_is_imported_once_and_equal_file_names_do_not_collide(project: Pa
     assert "helpers" not in sys.modules
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("quick_studies")
 def test_compare_takes_references_with_options(project: Path, capsys: pytest.CaptureFixture[str]) -> None:
     chosen = "fedavg,./rule.py:Fading:fade=0.2,./rule.py:Fading"
@@ -159,7 +160,6 @@ def test_file_edited_between_loading_and_running_is_rejected(project: Path) -> N
     assert build_experiment(load("s.yaml")).scenario.model != scenario.model
 
 
-@pytest.mark.slow
 @pytest.mark.full
 def test_pickled_plugins_load_without_their_files(project: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     sent = pickle.dumps((load("s.yaml").model, load("s.yaml").strategy))

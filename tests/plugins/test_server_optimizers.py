@@ -102,6 +102,7 @@ def test_custom_optimizer_scales_the_update_and_custom_sink_gets_events(
         ({"name": "./mine.py:Mean", "correction": "feddyn"}, {"name": "fedavg", "correction": "feddyn"}),
     ],
 )
+@pytest.mark.slow
 def test_plugins_that_write_in_place_do_not_corrupt_the_state(
     mine: dict[str, Any], ours: dict[str, Any], scenario: dict[str, Any], tmp_path: Path
 ) -> None:

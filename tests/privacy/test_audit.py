@@ -56,6 +56,7 @@ def attack_server(run, states):
 
 @pytest.mark.parametrize("is_halved", [False, True])
 @pytest.mark.parametrize("kind", ["local", *(pytest.param(k, marks=pytest.mark.full) for k in ("dp_sgd", "central"))])
+@pytest.mark.slow
 def test_the_audit_fails_only_if_the_noise_is_secretly_halved(run, uploads, states, monkeypatch, kind, is_halved):
     if is_halved:
         draw = sum_noise.draw_server_noise

@@ -11,6 +11,8 @@ from fedsim.scenario import from_dict
 from tests.combinations.cases import change
 from tests.privacy.conftest import DIGITS, NETS, private
 
+pytestmark = pytest.mark.slow
+
 WIDE = {"model": {"name": f"{NETS}:wide"}}
 CNN = {"model": {"name": "cnn", "channels": [16, 32], "dense": [16]}}
 NATIVE = {"client.kernel": "native"}

@@ -35,6 +35,7 @@ def sum_clipped(experiment, params, **options):
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.full] * (name == "lora")) for name in MODELS])
+@pytest.mark.slow
 def test_clipped_gradients_equal_those_of_opacus(tmp_path, monkeypatch, name):
     recorded = json.loads(RECORD.read_text())[name]
     if name in ("mlp", "cnn"):
@@ -65,6 +66,7 @@ def test_a_gradient_that_is_not_finite_counts_as_zero(tmp_path, name):
     np.testing.assert_allclose(with_overflow, sum_clipped(experiment, 4 * params, clip=1.0, count=2), atol=1e-5)
 
 
+@pytest.mark.slow
 def test_batches_are_poisson_samples_and_empty_ones_get_noise(run, uploads, monkeypatch):
     sizes, total = [], hook_step.Step.sum_clipped_gradients
     monkeypatch.setattr(hook_step.Step, "sum_clipped_gradients", lambda s, c: sizes.append(len(s.x)) or total(s, c))

@@ -22,6 +22,8 @@ from fedsim.scenario.numerical_fixes import list_corrected_counts
 from tests.combinations.cases import Result, change
 from tests.privacy.conftest import DIGITS, QUADRATIC, private, read_two_epsilons
 
+pytestmark = pytest.mark.slow
+
 PLD = {"privacy.accountant": "pld"}
 
 

@@ -65,6 +65,7 @@ def assert_same_replies(run, scenario, extreme, **options):
 
 
 @pytest.mark.parametrize(("keys", "kind"), FRAGILE, ids=str)
+@pytest.mark.slow
 def test_a_client_replies_although_it_would_fail_without_delta(run, keys, kind):
     scenario = change(SCENARIO, keys | private(kind))
     assert_same_replies(run, scenario, 1e30)
@@ -73,6 +74,7 @@ def test_a_client_replies_although_it_would_fail_without_delta(run, keys, kind):
 
 
 @pytest.mark.parametrize(("keys", "kind"), FRAGILE[:2], ids=str)
+@pytest.mark.slow
 def test_an_outlier_in_a_regression_changes_no_cohort(run, keys, kind):
     keys = keys | private(kind) | {"rounds": 1, "task.loss": "mse", "client.local_steps": 20}
     assert_same_replies(run, change(SCENARIO, keys), 1000.0, is_regression=True)
@@ -86,6 +88,7 @@ def test_the_older_keys_protect_replies_too(run):
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=[pytest.mark.full] * bool(seed % 16)) for seed in range(len(ACCEPTED))]
 )
+@pytest.mark.slow
 def test_every_accepted_scenario_delivers_the_same_cohorts(run, seed):
     generator = random.Random(seed)
     keys, kind = ACCEPTED[seed]
@@ -100,6 +103,7 @@ def test_every_accepted_scenario_delivers_the_same_cohorts(run, seed):
 
 
 @pytest.mark.parametrize("client", [{}, {"client.momentum": 0.9, "client.lane": 1}, NATIVE], ids=str)
+@pytest.mark.slow
 def test_dittos_model_has_no_influence_on_later_updates(run, client):
     write_data()
     keys = private("dp_sgd") | client | {"personal": {"method": "ditto", "private": ["*.bias"]}}
@@ -111,6 +115,7 @@ def test_dittos_model_has_no_influence_on_later_updates(run, client):
 
 
 @pytest.mark.parametrize("kind", ["dp_sgd", "local", "central"])
+@pytest.mark.slow
 def test_probabilities_from_labels_warn_and_are_not_covered(run, kind):
     key = "participation.probabilities"
     scenario = change(DIGITS, {key: {"law": "label_dirichlet", "mean": 0.8}, "rounds": 1})

@@ -11,6 +11,8 @@ from fedsim.scenario import from_dict
 from tests.combinations.cases import change
 from tests.privacy.conftest import NETS, QUADRATIC, private, read_two_epsilons
 
+pytestmark = pytest.mark.slow
+
 CLIP_ONLY = {"noise": 0, "delta": None}
 
 

@@ -106,6 +106,7 @@ def test_bad_options_name_their_key(keys, key):
         ({"buffers": "frozen", "tracks": False}, UPDATES),
     ],
 )
+@pytest.mark.slow
 def test_batch_statistics_are_rejected(tmp_path, model, valid):
     build(tmp_path, {"name": "linear"}, (4,))
     keys = {"data": {"dataset": "npz", "path": str(tmp_path / "data.npz"), "clients": 2}, "participation": "full"}
@@ -119,6 +120,7 @@ def test_batch_statistics_are_rejected(tmp_path, model, valid):
 
 
 @pytest.mark.parametrize("target", ["embedding", "buffer", "weight"])
+@pytest.mark.slow
 def test_dp_sgd_rejects_a_forward_pass_that_writes_a_tensor(tmp_path, target):
     build(tmp_path, {"name": "linear"}, (4,))
     keys = {"data": {"dataset": "npz", "path": str(tmp_path / "data.npz"), "clients": 2}, "participation": "full"}
@@ -130,6 +132,7 @@ def test_dp_sgd_rejects_a_forward_pass_that_writes_a_tensor(tmp_path, target):
     build_experiment(from_dict(change(scenario, {"model.target": "nothing"} | private("dp_sgd"))))
 
 
+@pytest.mark.slow
 def test_a_backdoor_poisons_the_secret_batches_before_they_are_clipped(run):
     # With one expected example, some batches are empty.
     keys = private("dp_sgd") | {"client": {"local_steps": 6, "batch_size": 1}, "rounds": 1, "participation": "full"}
@@ -176,6 +179,7 @@ def test_only_secret_cohorts_amplify(keys, is_amplified):
 @pytest.mark.parametrize(
     "participation", [{"kind": "bernoulli", "probabilities": 0.2}, UNIFORM["participation"], "full"]
 )
+@pytest.mark.slow
 def test_the_older_keys_give_the_bits_of_central(run, participation):
     common = {"participation": participation, "strategy.normalise": "population", "strategy.weights": "examples"}
     old, new = run(DIGITS, common | OLD_KEYS), run(DIGITS, common | private("central"))
@@ -245,6 +249,7 @@ def test_an_error_that_was_not_injected_withholds_epsilon(run):
 
 
 @pytest.mark.parametrize("kind", ["local", "central"])
+@pytest.mark.slow
 def test_an_update_that_is_not_finite_becomes_zero(run, kind):
     diverging = run(QUADRATIC, private(kind) | {"client": {"local_steps": 20, "lr": 1e30}})
     still = run(QUADRATIC, private(kind) | {"client.lr": 0})
@@ -259,6 +264,7 @@ def test_a_budget_makes_clients_absent(run):
 
 
 @pytest.mark.parametrize("kind", ["dp_sgd", "local"])
+@pytest.mark.slow
 def test_every_job_of_a_buffered_server_has_its_own_noise_and_is_charged(run, uploads, kind):
     keys = BUFFERED | {"server.buffer": 6, "participation": "full", "rounds": 2, "client.lr": 1.0}
     keys |= {"devices": {"steps_per_s": [100.0, 30.0, 20.0, 1.0]}}
@@ -280,6 +286,7 @@ def test_a_budget_limits_the_jobs_of_a_buffered_server(run):
     assert 7.99 < auto.summary["final"]["dp_epsilon_mean"] <= auto.summary["final"]["dp_epsilon"] <= 8
 
 
+@pytest.mark.slow
 def test_an_extended_run_keeps_its_noise_and_its_budget(run):
     keys = private("dp_sgd", noise="auto", budget=8) | {"checkpoint": {"every": 1}}
     run(DIGITS, keys | {"rounds": 3})

@@ -37,6 +37,7 @@ def aggregate(name, rows, f):
 
 
 @each_case
+@pytest.mark.slow
 def test_rules_agree(run, case):
     keys = {"data.centers": case["rows"], "model.init": [0.0] * 4, "attack": None}
     for name in {*AGREE["byzfl"], *AGREE["flower"]}:

@@ -44,11 +44,13 @@ def quick(names, *kept):
 
 
 @pytest.mark.parametrize("attack", [{"kind": "label_flip", "share": 0.0}, {"kind": "alie", "clients": []}])
+@pytest.mark.slow
 def test_no_attackers_give_the_same_bits_as_no_attack(run, attack):
     assert not run(DIGITS, {"attack": attack}).find_different_arrays(run(DIGITS))
 
 
 @pytest.mark.parametrize("name", quick(SERVERS, "scaffold", "buffered", "stock"))
+@pytest.mark.slow
 def test_the_trial_leaves_no_trace(run, name, monkeypatch):
     keys = SERVERS[name] | {"participation": {"kind": "full"}, "evaluate.every": 4}
     harmless = run(DIGITS, keys | {"attack": {"kind": f"{PLUGINS}:Own", "clients": [3]}})
@@ -61,6 +63,7 @@ def test_the_trial_leaves_no_trace(run, name, monkeypatch):
 
 
 @pytest.mark.parametrize("name", quick(SERVERS, "stored"))
+@pytest.mark.slow
 def test_results_do_not_depend_on_the_hosts(run, name):
     # The replies of a large model arrive in shared memory.
     keys = SERVERS[name] | ALIE | ({"model": {"name": "mlp", "hidden": [512]}} if name == "clustered" else {})
@@ -97,6 +100,7 @@ def test_presence_rounds_and_counts(run):
     assert (result.final["attackers_mean"], result.final["skipped_steps"]) == (0.5, 2)
 
 
+@pytest.mark.slow
 def test_gaussian_rows_differ_by_round_and_client(run):
     keys = {"data.centers": np.zeros((2, 4000)).tolist(), "model.init": [0.0] * 4000, "rounds": 2}
     result = run(TRACE, keys | {"attack": {"kind": "gaussian", "share": 1.0, "noise": 3}})
@@ -105,6 +109,7 @@ def test_gaussian_rows_differ_by_round_and_client(run):
 
 @pytest.mark.parametrize("value", quick(["nan", "inf", "-inf"], "nan"))
 @pytest.mark.parametrize("over", quick(["cohort", "stored"], "cohort"))
+@pytest.mark.slow
 def test_a_row_that_is_not_finite_is_the_farthest(run, value, over):
     keys = {"data.centers": [*CENTERS, [3, 6], [-3, 2]], "rounds": 2}
     for rule in RULES:
@@ -131,12 +136,14 @@ def test_a_row_that_is_not_finite_is_the_farthest(run, value, over):
         {"attack": {"kind": f"{PLUGINS}:Constant", "share": 1.0}},
     ],
 )
+@pytest.mark.slow
 def test_no_source_of_nan_stops_a_robust_run(run, keys):
     result = run(DIGITS, {"strategy": {"name": "median"}} | keys)
     assert result.status == "completed"
     assert np.isfinite(result.params).all()
 
 
+@pytest.mark.slow
 def test_stored_rows_on_disk_are_read_in_blocks(run, monkeypatch):
     keys = ALIE | {"strategy": {"name": "multi_krum", "f": 3, "over": "stored", "preaggregate": ["nnm"]}}
     keys |= {"model": {"name": "mlp", "hidden": [800]}, "rounds": 2}
@@ -147,6 +154,7 @@ def test_stored_rows_on_disk_are_read_in_blocks(run, monkeypatch):
     assert max(widths) < len(in_ram.params) / 2
 
 
+@pytest.mark.slow
 def test_resuming_keeps_the_previous_update_and_the_momenta(run):
     keys = ALIE | {"strategy": STORED, "checkpoint": {"every": 2}, "evaluate.every": 2}
     resumed = Finished(fedsim.resume(run(DIGITS, keys | {"rounds": 2}).folder, rounds=4))
@@ -229,6 +237,7 @@ def read_odds(write, keys):
     return json.loads(Path("odds/participation.json").read_text())["attack"]
 
 
+@pytest.mark.slow
 def test_the_chance_of_a_cohort_with_too_many_attackers(write, monkeypatch, capsys):
     monkeypatch.setattr("fedsim.participation.schedules.plots.write_schedule_plots", lambda *_: [])
     monkeypatch.setattr("fedsim.participation.attack_odds.MAX_SEEDS", 40)

@@ -36,6 +36,7 @@ def close(actual, expected):
 
 
 @pytest.mark.parametrize(("strategy", "expected"), RULES.values(), ids=RULES)
+@pytest.mark.slow
 def test_rule(run, strategy, expected):
     close(run(TRACE, {"strategy": strategy}).params, expected)
 
@@ -52,6 +53,7 @@ def test_centered_clipping_continues_from_its_previous_update(run):
 
 
 @pytest.mark.parametrize("kind", ROWS)
+@pytest.mark.slow
 def test_attack(run, kind):
     options, expected = ROWS[kind]
     # The five clients are on four nodes.
@@ -62,6 +64,7 @@ def test_attack(run, kind):
 @pytest.mark.parametrize(
     ("over", "expected"), [("cohort", [(1, 0), (9, -7.5), (8.25, -3)]), ("stored", [(1, 0), (2, 0), (2.5, 0)])]
 )
+@pytest.mark.slow
 def test_worker_momentum(run, over, expected):
     keys = schedule([0, 1, 2, 3, 4], [4], [2, 3, 4]) | {
         "strategy": {"name": "median", "worker_momentum": 0.5, "over": over}
@@ -80,6 +83,7 @@ def test_backdoor(run):
     assert result.final["attack_success_rate"] == 0.5
 
 
+@pytest.mark.slow
 def test_trimmed_mean_without_trimming_is_fedavg_or_mifa(run):
     decay = {"client.schedule": {"kind": "inverse_sqrt"}, "attack": {"kind": "alie", "share": 0.25}}
     for over, plain in (("cohort", "fedavg"), ("stored", "mifa")):

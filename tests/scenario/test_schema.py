@@ -18,6 +18,7 @@ VALIDATOR = Draft7Validator(json_schema())
 CORPUS = Path(__file__).parent / "corpus"
 
 
+@pytest.mark.slow
 def test_the_schema_is_valid_json_schema() -> None:
     Draft7Validator.check_schema(json_schema())
 
@@ -28,6 +29,7 @@ def test_schema_file_is_up_to_date() -> None:
 
 
 @pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.stem)
+@pytest.mark.slow
 def test_shipped_scenarios_reference_and_satisfy_schema(path: Path) -> None:
     text = path.read_text()
     _, _, schema = text.splitlines()[0].partition("# yaml-language-server: $schema=")

@@ -57,6 +57,7 @@ def test_a_variant_is_the_scenario_with_some_keys_changed() -> None:
         ({"name": "fedstale", "beta": 0.1, "client": {"lr": 0.05}}, "fedstale:beta=0.1:client.lr=0.05"),
     ],
 )
+@pytest.mark.slow
 def test_strategy_entry_can_override_scenario_keys(line: dict[str, Any], name: str) -> None:
     scenario = from_dict(SCENARIO | {"compare": [*SCENARIO["compare"], line]})
     result = get_compared_methods_by_label(scenario)[name].scenario

@@ -9,6 +9,8 @@ from fedsim.participation import schedule_hash
 from fedsim.participation.processes.bernoulli import Bernoulli
 from tests.selection.conftest import CLASSIFIER, PLUGINS, SelectedRun
 
+pytestmark = pytest.mark.slow
+
 PROBABILITIES = CLASSIFIER["participation"]["probabilities"]
 AVAILABILITY = Bernoulli(probabilities=tuple(PROBABILITIES)).process(EnvironmentInfo(0, 10))
 SELECTORS = {

@@ -55,6 +55,7 @@ def calls(monkeypatch):
 
 
 @pytest.mark.parametrize("name", TRACES)
+@pytest.mark.slow
 def test_quadratic_traces(name, run):
     select, keys, chosen, x = TRACES[name]
     result = run(QUADRATIC, {"participation.select": {**select, "size": 1}, **keys})
@@ -132,6 +133,7 @@ def test_the_pacer_of_oort(later, percentiles):
     ("sizes", "candidates", "shares"),
     [([1, 1, 1, 1], 2, [0, 1 / 6, 1 / 3, 1 / 2]), ([5, 3, 2, 0], 1, [0.5, 0.3, 0.2, 0])],
 )
+@pytest.mark.slow
 def test_chances_under_power_of_choice(sizes, candidates, shares):
     selector = PowerOfChoice(size=1, candidates=candidates)
     rounds = (view(number, 4, 1, sizes, ask_losses=lambda ids, _: ids + 1.0) for number in range(2000))
@@ -157,6 +159,7 @@ def test_oldest_is_round_robin_and_moves_places_to_rare_clients():
         ([0.25, 1, 1, 0.5], [4, 2, 3, 20], [4 / 9, 2 / 9, 1 / 3, 1], [20, 29, 38, 47], (29, 52)),
     ],
 )
+@pytest.mark.slow
 def test_optimal_sampling(probabilities, norms, chances, outcomes, moments, run, calls):
     seen = calls(optimal, "compute_chances")
     strategy = {"name": "fedavg", "normalise": "inverse_probability", "probabilities": probabilities}
@@ -184,6 +187,7 @@ def test_optimal_gives_no_chance_to_a_zero_term():
         ({"name": "fedvarp", "normalise": "inverse_probability"}, 1.0),
     ],
 )
+@pytest.mark.slow
 def test_optimal_sampling_with_stored_updates(strategy, beta, run, calls):
     """Follow the equations by hand. Only senders renew their stored update."""
     seen, p = calls(optimal, "compute_chances"), np.array([0.25, 1, 1, 0.5])

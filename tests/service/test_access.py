@@ -52,6 +52,7 @@ def test_events_without_a_valid_token_are_not_stored(token_client: Client, store
     assert store.runs() == []
 
 
+@pytest.mark.slow
 def test_requests_with_the_token_succeed(token_client: Client) -> None:
     for path in ("/", "/api/runs", "/metrics", "/openapi.json", "/static/main.js"):
         assert token_client.get(path, headers=BEARER).status_code == 200
@@ -127,6 +128,7 @@ def test_every_response_has_security_headers(client: Client, token_client: Clien
     assert client.get("/api/runs").headers["cache-control"] == "no-store"
 
 
+@pytest.mark.slow
 def test_dashboard_loads_no_external_resources(client: Client) -> None:
     for name in ASSETS:
         if name != "plotly.min.js":
@@ -137,6 +139,7 @@ def test_dashboard_loads_no_external_resources(client: Client) -> None:
     assert client.get("/docs").status_code == 404
 
 
+@pytest.mark.slow
 def test_static_files_are_compressed_and_cached(client: Client) -> None:
     first = client.get("/static/plotly.min.js")
     assert first.headers["content-encoding"] == "gzip"
@@ -162,6 +165,7 @@ SEGMENTS = (
 
 
 @pytest.mark.parametrize("target", ["etc/passwd", "app.py", "fedsim.db"])
+@pytest.mark.slow
 def test_path_traversal_is_404(address: str, target: str) -> None:
     answers = {path: raw(address, path.format(target)) for path in SEGMENTS}
     assert set(answers.values()) == {404}, answers

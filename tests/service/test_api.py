@@ -56,6 +56,7 @@ def test_an_empty_store_lists_no_runs(client: Client) -> None:
     assert (answer.json(), answer.headers["x-total-count"]) == ([], "0")
 
 
+@pytest.mark.slow
 def test_runs_are_filtered_and_paged(client: Client, store: Store) -> None:
     store.write(
         [run_started(f"r{k}", name=f"Name {k}", strategy="mifa" if k % 2 else "fedavg", seed=k) for k in range(7)]
@@ -115,6 +116,7 @@ def test_numbers_that_are_not_finite_are_strict_json(client: Client, store: Stor
     assert series["train_loss"] == {"round": [1], "value": [None]}
 
 
+@pytest.mark.slow
 def test_downsampled_series_keeps_its_ends_and_spikes(client: Client, store: Store) -> None:
     values = {r: 99.0 if r == 1234 else r / 3000 for r in range(1, 3001)}
     store.write([run_started("a"), *(RoundDone(run="a", round=r, values={"train_loss": v}) for r, v in values.items())])
@@ -165,6 +167,7 @@ def test_clients_have_participation_counts_and_last_round(client: Client, store:
 
 
 @pytest.mark.parametrize("run", UNKNOWN)
+@pytest.mark.slow
 def test_an_unknown_or_malformed_run_is_404(shared_client: Client, run: str) -> None:
     found = {part: shared_client.get(f"/api/runs/{run}{part}").status_code for part in PARTS}
     assert found == dict.fromkeys(PARTS, 404)
@@ -215,6 +218,7 @@ def test_long_plugin_names_are_accepted(client: Client, store: Store) -> None:
     assert (store.runs()[0].strategy, store.values()) == (name, [("a", 1, metric, 0.5)])
 
 
+@pytest.mark.slow
 def test_posting_events_twice_changes_nothing(client: Client, store: Store) -> None:
     given = [*complete_run("a"), RolledBack(run="a", round=2), round_done("a", 3)]
     post(client, *given)

@@ -18,6 +18,8 @@ from fedsim.store.database import Store
 from fedsim.store.run_ownership import hash_token
 from tests.service.conftest import Client, complete_run, listening, round_done, run_started
 
+pytestmark = pytest.mark.slow
+
 ALICE, BOB = "token of alice", "token of bob"
 BOTH = f"{ALICE}, {BOB}"
 
@@ -91,7 +93,6 @@ def test_ownership_error_rejects_the_whole_batch(store: Store) -> None:
     assert _owners(store) == {"a": hash_token(ALICE)}
 
 
-@pytest.mark.slow
 def test_anonymous_sender_can_write_only_to_unowned_runs(store: Store) -> None:
     store.write([run_started("here")])
     _send(_client(store, ALICE), ALICE, run_started("there"))

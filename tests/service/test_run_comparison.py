@@ -99,6 +99,7 @@ def test_the_first_group_is_the_baseline(client: Client) -> None:
         ("virtual", [None] * 5),
     ],
 )
+@pytest.mark.slow
 def test_x_axes_are_cumulative(client: Client, store: Store, axis: str, expected: list[float]) -> None:
     store.write(complete_run("a"))  # type: ignore[arg-type]
     found = compared(client, "a", x=axis)
@@ -169,6 +170,7 @@ def test_group_labels_are_always_unique() -> None:
     assert len(group(made)) == 2
 
 
+@pytest.mark.slow
 def test_long_scenarios_still_show_their_differences() -> None:
     text = "data:\n" + "  - 1\n" * 21_000 + "strategy:\n  beta: {}\nseed: {}\n"
     made = [about(f"r{k}", text.format(k // 2, k % 2), seed=k % 2) for k in range(4)]

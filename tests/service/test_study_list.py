@@ -57,6 +57,7 @@ def site(study):
         (["no.such.key=1"], 0),
     ],
 )
+@pytest.mark.slow
 def test_conditions(ask, where, count):
     assert ask(where=where).json()["num_runs"] == count
 

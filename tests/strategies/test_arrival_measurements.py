@@ -9,6 +9,8 @@ import fedsim
 from fedsim.analysis.frames import open_database_for_reading
 from fedsim.cli import main
 
+pytestmark = pytest.mark.slow
+
 TWO_SPEEDS = {
     "name": "speeds",
     "rounds": 40,
@@ -32,7 +34,6 @@ def show_participation(folder, **sections):
     return json.loads((folder / "participation.json").read_text())
 
 
-@pytest.mark.slow
 def test_schedule_of_two_speeds_matches_a_hand_calculation(tmp_path, capsys):
     # In every five steps, client 0 arrives four times and client 1 once, with staleness 4. After the first five, one of
     # client 0's four updates has staleness 1.

@@ -91,6 +91,7 @@ def test_step_size_decays_linearly_after_the_split(tmp_path: Path) -> None:
     assert mine == pytest.approx(3.5 / 2 * (1 - 0.46 / 2), rel=1e-6)  # the whole way to the mean, then 0.46 of it
 
 
+@pytest.mark.slow
 def test_cluster_assignments_are_stored_and_drawn(tmp_path: Path) -> None:
     run = fedsim.run(POINTS | {"strategy": SPLIT}, out=tmp_path)
     with open_database_for_reading(str(tmp_path)) as store:
@@ -108,6 +109,7 @@ def test_each_client_selects_the_model_with_the_lowest_loss(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("inner", ["mifa", "fedvarp", "fedstale", "scaffold"])
+@pytest.mark.slow
 def test_stored_updates_of_other_clusters_are_not_used(inner: str, tmp_path: Path) -> None:
     # With full participation, these rules average. A mean over all stored updates would pull the clusters together.
     arrays = models(POINTS | {"strategy": SPLIT | {"inner": {"name": inner}}}, tmp_path / "run")
@@ -119,6 +121,7 @@ def test_stored_updates_of_other_clusters_are_not_used(inner: str, tmp_path: Pat
 
 
 @pytest.mark.parametrize("inner", [{"name": "scaffold"}, {"name": "amplified_scaffold", "period": 10}])
+@pytest.mark.slow
 def test_control_variates_of_other_clusters_are_not_used(inner: dict[str, Any], tmp_path: Path) -> None:
     late = {"rounds": 19, "client": {"local_steps": 2, "lr": 0.3}, "strategy": SPLIT | {"after": 11, "inner": inner}}
     arrays = models(POINTS | late, tmp_path / "run")
@@ -139,6 +142,7 @@ def test_a_cluster_is_fedavg_over_its_clients_exactly(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("strategy", [SPLIT, {"name": "ifca"}])
+@pytest.mark.slow
 def test_one_cluster_equals_the_inner_rule(strategy: dict[str, Any], tmp_path: Path) -> None:
     inner = {"name": "fedstale", "beta": 0.3}
     one = fedsim.run(DIGITS | {"strategy": {**strategy, "clusters": 1, "inner": inner}}, out=tmp_path / "one")

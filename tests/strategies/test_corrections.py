@@ -61,6 +61,7 @@ TRACES: dict[str, list[float]] = {
 
 
 @pytest.mark.parametrize("strategy", TRACES)
+@pytest.mark.slow
 def test_trajectory_matches_a_hand_calculation(strategy: str, tmp_path: Path) -> None:
     seen = run_trajectory(f"{TWO}strategy: {strategy}\n", 5, tmp_path)
     # FedADMM's clients remember models, so that float32 rounds once more
@@ -121,12 +122,14 @@ def test_optimum_is_reached_under_partial_participation(rule: Rule) -> None:
     assert check_reaches_optimum(rule).holds
 
 
+@pytest.mark.slow
 def test_fedavg_misses_the_optimum_even_with_full_participation() -> None:
     *_, last = simulate(FedAvg(), QuadraticProblem(), [[0, 1]] * 500)
     assert float(last.params[0]) == pytest.approx(2.914285714, abs=1e-9)
     assert not check_reaches_optimum(FedAvg()).holds
 
 
+@pytest.mark.slow
 def test_scaffnew_and_fedadmm_reach_the_optimum_in_their_papers_settings() -> None:
     *_, met = simulate(FedAvg(correction=Scaffnew()), QuadraticProblem(steps=1), [[0, 1]] * 1500)
     *_, whole = simulate(FedAvg(correction=FedADMM()), QuadraticProblem(), [[0, 1]] * 1500)
@@ -153,6 +156,7 @@ def test_a_run_of_scaffold_ends_at_the_optimum_and_one_of_fedavg_does_not(world:
 
 
 @pytest.mark.parametrize(("strategy", "nesterov"), [("scaffold", False), ("amplified_scaffold", True)])
+@pytest.mark.slow
 def test_control_variates_reach_the_optimum_with_momentum(strategy: str, nesterov: bool, tmp_path: Path) -> None:
     client = {"local_steps": 5, "lr": 0.02, "momentum": 0.9, "nesterov": nesterov}
     more = {"client": client, "participation": {"kind": "full"}, "strategy": {"name": strategy}, "engine": SERIAL}
@@ -196,6 +200,7 @@ FAULTS: dict[str, tuple[Correction, set[str]]] = {
 
 
 @pytest.mark.parametrize("fault", mark_full_except(list(FAULTS), "adds c_i"))
+@pytest.mark.slow
 def test_wrong_scaffold_fails_the_expected_checks(fault: str) -> None:
     correction, broken = FAULTS[fault]
     verdicts = [law(FedAvg(correction=correction)) for law in CORRECTION_CHECKS]
@@ -223,6 +228,7 @@ COMPOSED: dict[str, Rule] = {
 
 
 @pytest.mark.parametrize("rule", mark_full_except(COMPOSED, *(f"fedstale-{name}" for name in CORRECTIONS)))
+@pytest.mark.slow
 def test_rule_with_correction_passes_the_conformance_checks(rule: Rule) -> None:
     assert [verdict for law in RULE_CHECKS if not (verdict := law(rule)).holds] == []
     assert [verdict for law in CORRECTION_CHECKS[:2] if not (verdict := law(rule)).holds] == []
@@ -333,6 +339,7 @@ def test_scaffnew_accepts_rules_that_average_under_full_participation(rule: str)
 
 
 @pytest.mark.parametrize("rule", ["fedstale", "mifa"])
+@pytest.mark.slow
 def test_scaffnew_with_stored_updates_equals_scaffnew(rule: str, tmp_path: Path) -> None:
     def train(name: str) -> float:
         scenario = from_text(TWO, 12) | ALL | {"strategy": {"name": name, "correction": {"name": "scaffnew"}}}

@@ -91,6 +91,7 @@ def test_the_rate_of_each_step_follows_the_clients_gradients(form: str, epsilon:
 
 
 @pytest.mark.parametrize(("center", "lr"), [(4.0, 0.1), (40.0, 0.002), (4.0, 0.7)])
+@pytest.mark.slow
 def test_the_authors_rule_matches_a_torch_loop(center: float, lr: float, tmp_path: Path) -> None:
     """The cases reach the growth limit of 1.1, stay below it, and reach the lower bound of 0.1."""
     x, update, wanted = 1.0, 0.0, []

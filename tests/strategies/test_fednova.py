@@ -66,6 +66,7 @@ def test_other_solvers_are_normalized_by_their_steps(work: LocalTrainingConfig) 
     np.testing.assert_allclose(coefficients(work), (WEIGHTS @ STEPS) * WEIGHTS / STEPS, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_a_run_with_momentum_ends_at_the_optimum(tmp_path: Path) -> None:
     """Two clients with optima 0 and 1 take 1 and 9 steps. Dividing by the steps alone ends near 0.8."""
     owner = np.repeat([0, 1], [1, 9])

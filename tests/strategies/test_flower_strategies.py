@@ -85,6 +85,7 @@ def fedavg(tmp_path_factory: pytest.TempPathFactory) -> np.ndarray[Any, Any]:
 
 
 @pytest.mark.parametrize("name", mark_full_except(ALL, "FedAdam", "FedMedian", "Krum", "QFedAvg"))
+@pytest.mark.slow
 def test_a_strategy_with_its_own_arithmetic_differs_from_fedavg(
     name: str, fedavg: np.ndarray[Any, Any], tmp_path: Path
 ) -> None:
@@ -93,6 +94,7 @@ def test_a_strategy_with_its_own_arithmetic_differs_from_fedavg(
     assert np.abs(own - fedavg).max() > 1e-4
 
 
+@pytest.mark.slow
 def test_fedprox_is_our_fedavg_with_a_proximal_term_at_the_clients(
     fedavg: np.ndarray[Any, Any], tmp_path: Path
 ) -> None:
@@ -122,6 +124,7 @@ def test_wrapper_without_noise_and_clipping_equals_its_inner_strategy(
 
 
 @pytest.mark.parametrize("name", mark_full_except(WRAPPERS, WRAPPERS[1], WRAPPERS[2]))
+@pytest.mark.slow
 def test_a_wrapper_clips_what_clients_send(name: str, tmp_path: Path) -> None:
     norm = "initial_clipping_norm" if "Adaptive" in name else "clipping_norm"
     start = params(tmp_path / "start", stock("FedAvg"), rounds=1, client={**SCENARIO["client"], "lr": 0.0})
@@ -130,6 +133,7 @@ def test_a_wrapper_clips_what_clients_send(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["Fixed", "Adaptive"])
+@pytest.mark.slow
 def test_clipping_is_the_same_at_clients_and_server(kind: str, tmp_path: Path) -> None:
     norm = "initial_clipping_norm" if kind == "Adaptive" else "clipping_norm"
     name, other = (f"DifferentialPrivacy{place}Side{kind}Clipping" for place in ("Client", "Server"))

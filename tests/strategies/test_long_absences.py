@@ -31,6 +31,7 @@ def train(folder, **strategy):
 
 
 @pytest.mark.parametrize("cutoff", [None, 5])
+@pytest.mark.slow
 def test_fedstale_without_stale_updates_equals_fedau(tmp_path, caplog, cutoff):
     stale = train(tmp_path / "a", name="fedstale", beta=0.0, cutoff=cutoff, **ESTIMATED)
     assert caplog.text.count("strategy.cutoff") == (cutoff is None)

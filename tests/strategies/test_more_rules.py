@@ -43,6 +43,7 @@ def run_rule(rule: Any, crowd: Population | None = None, **more: Any) -> list[An
         ("{name: fedar}", (0.87333333, 1.87306667, 2.23749333, 2.31565618, 2.52517652)),
     ],
 )
+@pytest.mark.slow
 def test_trajectory_matches_reference_values(strategy: str, after: tuple[float, ...], tmp_path: Path) -> None:
     assert run_trajectory(f"{TWO}\nstrategy: {strategy}", 5, tmp_path) == pytest.approx(after, rel=1e-7)
 

@@ -108,6 +108,7 @@ def test_one_step_of_fedsteer(refit, expected):
 
 
 @pytest.mark.parametrize(("output", "models"), [("average", "models"), ("mean", "means")])
+@pytest.mark.slow
 def test_fedawe_follows_its_authors_code(tmp_path, output, models):
     known = AUTHORS["fedawe"]
     x, y = np.array(known["x"], np.float32), np.array(known["y"])
@@ -194,6 +195,7 @@ def test_two_hosts_give_the_serial_results(tmp_path, strategy, two_hosts):
 
 
 @pytest.mark.parametrize("strategy", mark_full_except(STRATEGIES, "fedawe", "fedsteer"))
+@pytest.mark.slow
 def test_resumed_run_gives_identical_results(tmp_path, strategy):
     whole = fedsim.run(DIGITS, out=tmp_path / "whole", strategy=strategy)
     fedsim.run(DIGITS, out=tmp_path / "parts", strategy=strategy, rounds=3)
@@ -202,6 +204,7 @@ def test_resumed_run_gives_identical_results(tmp_path, strategy):
 
 
 @pytest.mark.parametrize("name", ["fedawe", "fedpbc"])
+@pytest.mark.slow
 def test_clients_with_their_own_models_cause_the_traffic_of_fedavg(tmp_path, name):
     own = fedsim.run(DIGITS, out=tmp_path / name, strategy=STRATEGIES[name])
     plain = fedsim.run(DIGITS, out=tmp_path / "plain", strategy={"name": "fedavg"})

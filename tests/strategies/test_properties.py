@@ -302,6 +302,7 @@ class Careless(FedAvg):
     trim: Annotated[float, Ge(0), Le(1)] = 0.1
 
 
+@pytest.mark.slow
 def test_unused_option_is_detected() -> None:
     assert find_unused_options([Careless(normalise="inverse_probability")]) - INACTIVE_OPTIONS == {"trim"}
 

@@ -69,6 +69,7 @@ def test_hosts_give_the_serial_results_with_crashes_and_compression(tmp_path, tw
     assert serial.tobytes() == hosts.tobytes()
 
 
+@pytest.mark.slow
 def test_the_probe_measures_the_median(tmp_path):
     scenario = QUADRATIC | {"name": "rows", "rounds": 1, "participation": {"kind": "full"}, "probe": {"every": 1}}
     done = fedsim.run(scenario, out=tmp_path, strategy={"name": f"{RULES}:Median"})

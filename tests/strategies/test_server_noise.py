@@ -69,6 +69,7 @@ def noise(folder: Path, strategy: dict[str, Any], **other: Any) -> npt.NDArray[n
         ({"normalise": "population", "server_lr": 0.5}, 1 / 8),
     ],
 )
+@pytest.mark.slow
 def test_noise_variance_follows_the_normalization(strategy: dict[str, Any], times: float, tmp_path: Path) -> None:
     """|noise|^2 is sigma^2 C^2 d times^2, within five standard deviations of a chi square with d degrees."""
     added = noise(tmp_path, strategy)
@@ -88,6 +89,7 @@ def test_noise_variance_over_seeds_matches_the_formula(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("normalise", "clients", "times"), [("population", 1, 1), ("population", 4, 1 / 4), ("participants", 4, 1 / 3)]
 )
+@pytest.mark.slow
 def test_the_probe_sees_the_noise(normalise: str, clients: int, times: float, tmp_path: Path) -> None:
     """With a learning rate of 0, the noise is the only source of variance."""
     some: Any = {"kind": "uniform", "size": 3} if normalise == "participants" else {"kind": "full"}
@@ -117,6 +119,7 @@ def test_unequal_weights_are_accounted_by_the_largest() -> None:
         assert asked.max() == compute_max_aggregation_weight(rule, population)
 
 
+@pytest.mark.slow
 def test_noise_depends_on_the_round_but_not_on_the_participants(tmp_path: Path) -> None:
     one = noise(tmp_path / "one", {"normalise": "population"})
     other = noise(tmp_path / "other", {"normalise": "population"}, participation={"kind": "full"})
@@ -125,12 +128,14 @@ def test_noise_depends_on_the_round_but_not_on_the_participants(tmp_path: Path) 
     assert abs(np.corrcoef(one, two)[0, 1]) < 5 / np.sqrt(D)
 
 
+@pytest.mark.slow
 def test_empty_round_has_noise_unless_normalized_by_participants(tmp_path: Path) -> None:
     shrunk = noise(tmp_path / "population", {"normalise": "population"}, **EMPTY)
     np.testing.assert_allclose(shrunk, noise(tmp_path / "met", {"normalise": "population"}), atol=1e-6)
     assert not noise(tmp_path / "participants", {"normalise": "participants"}, **EMPTY).any()
 
 
+@pytest.mark.slow
 def test_resumed_run_gives_identical_results(tmp_path: Path) -> None:
     fedsim.run(SCENARIO, out=tmp_path / "parts", rounds=2)
     whole = fedsim.run(SCENARIO, out=tmp_path / "whole")
@@ -234,6 +239,7 @@ def test_a_plain_gaussian_is_bounded_by_its_exact_epsilon() -> None:
 @pytest.mark.parametrize(
     ("participation", "sampling", "ratio"), [(BERNOULLI, "poisson", 4.0), (FIXED, "fixed size", 2.0)]
 )
+@pytest.mark.slow
 def test_epsilon_is_reported_at_each_evaluation(
     participation: dict[str, Any], sampling: Any, ratio: float, tmp_path: Path
 ) -> None:
@@ -316,6 +322,7 @@ class Net(nn.Sequential):
 """
 
 
+@pytest.mark.slow
 def test_local_buffers_are_rejected_and_a_stored_run_resumes_without_epsilon(tmp_path: Path) -> None:
     (tmp_path / "net.py").write_text(NORMALIZED)
     model = {"name": f"{tmp_path / 'net.py'}:Net", "buffers": "local"}

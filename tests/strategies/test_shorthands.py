@@ -37,6 +37,7 @@ def fedavg(server_lr: float, **optimizer: Any) -> dict[str, Any]:
         ({"name": "fedavgm", "server_optimizer": {"momentum": 0.5}}, fedavg(1.0, kind="momentum", momentum=0.5)),
     ],
 )
+@pytest.mark.slow
 def test_shorthand_equals_its_long_form_bitwise(strategy: Any, long_form: dict[str, Any], tmp_path: Path) -> None:
     short, long, plain = (
         fedsim.run(BASE | changes, out=tmp_path / str(number)).summary["params_sha256"]

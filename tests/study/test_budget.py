@@ -184,6 +184,7 @@ def test_budget_tunes_the_rates_that_a_method_accepts_and_its_entry_leaves_free(
         ({"speed": [{"name": "long", "client": {"local_steps": 9}}, {"name": "fast", "client.lr": 3}]}, RATES),
     ],
 )
+@pytest.mark.slow
 def test_rate_that_a_setting_fixes_is_not_tuned(across, keys):
     assert list_keys(plan("fedavg", across=across)) == [keys]
 
@@ -203,6 +204,7 @@ def test_option_written_at_its_default_is_not_tuned(entry, is_tuned):
         ({"name": "other", "strategy": "fedstale"}, {"budget": 4, "entries": {"fedstale": {"beta": [0.2, 0.9]}}}),
     ],
 )
+@pytest.mark.slow
 def test_option_written_at_its_default_is_tuned_if_the_request_can_mean_nothing_else(other, tune):
     grid = plan(compare=[other, {"name": "fedstale", "beta": 0.5}], tune=tune)
     assert grid.searches["fedstale"].grid["strategy.beta"] == (0.2, 0.9)
@@ -243,6 +245,7 @@ def test_search_stays_in_the_range_of_an_option(key, start, lower, upper):
         pytest.param("{budget: 9, metric: distance}", "tune.metric", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow
 def test_mistakes_are_located_before_anything_runs(study, capsys, section, key):
     study.write_text(f"{STUDY.partition('tune:')[0]}tune: {section}\n")
     assert main(["compare", "s.yaml"]) == 2

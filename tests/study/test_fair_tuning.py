@@ -15,6 +15,8 @@ from fedsim.study.compare import plan_comparison
 from fedsim.study.search.tuning_options import read_tuning_request
 from tests.data.test_hub import hub  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 STUDY = {
     "name": "fair",
     "rounds": 3,
@@ -111,7 +113,6 @@ def test_trials_with_a_data_section_of_their_own_keep_the_split():
     assert_trials_meet_no_test_example(plan(tune={"budget": 8, "trials": {"data": STUDY["data"]}}))
 
 
-@pytest.mark.slow
 def test_a_dataset_on_the_hub_keeps_one_split(hub):  # noqa: F811
     from datasets import Dataset
 
@@ -164,7 +165,6 @@ def compare(out, **changes):
     return fedsim.compare(STUDY | changes, seeds=1, parallel=1, out=out)
 
 
-@pytest.mark.slow
 def test_each_entry_is_scored_by_a_metric_that_it_reports(tmp_path):
     tuning = compare(tmp_path, compare=["fedavg", "local"], tune={"grid": {"client.lr": [0.01, 1]}}).tuning
     assert tuning.best_settings_by_method["fedavg"].values == {"client.lr": 1}
@@ -174,12 +174,10 @@ def test_each_entry_is_scored_by_a_metric_that_it_reports(tmp_path):
     ]
 
 
-@pytest.mark.slow
 def test_a_choice_at_chance_has_its_own_verdict(tmp_path):
     assert compare(tmp_path, tune={"grid": {"client.lr": [1e-6]}}).tuning.get_verdict("fedavg") == "did not learn"
 
 
-@pytest.mark.slow
 def test_a_stored_study_keeps_its_rules_until_the_user_asks_for_others(tmp_path, caplog):
     (tmp_path / "tuning").mkdir()
     (tmp_path / "tuning/.tuning.json").write_text('{"format": 1, "release": "0.5", "search": "pattern"}')
@@ -194,7 +192,6 @@ def test_a_stored_study_keeps_its_rules_until_the_user_asks_for_others(tmp_path,
     assert str(tmp_path) in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.full
 def test_a_rate_that_is_far_too_large_is_mended(tmp_path):
     found = compare(

@@ -78,6 +78,7 @@ def test_endless_slope_and_flat_surface_are_not_bracketed(score):
 
 @settings(max_examples=60, derandomize=True)
 @given(st.integers(4, 60), st.randoms(use_true_random=False))
+@pytest.mark.slow
 def test_any_scores_keep_the_search_within_its_budget_and_ranges(budget, random):
     share = Axis((0, 0.5), "number", high=1, includes_high=False)
     space = Space([*RATES, share, Axis((2,), "integer", low=1), Axis((0, 1), "choice")])

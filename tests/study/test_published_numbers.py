@@ -47,6 +47,7 @@ card:
 
 
 @pytest.mark.usefixtures("quick_studies")
+@pytest.mark.slow
 def test_claims_use_the_round_that_they_name(tmp_path, monkeypatch):
     monkeypatch.setattr("fedsim.analysis.cards.files.render_panels_png", lambda *_: b"")
     (tmp_path / "card.yaml").write_text(CARD)
@@ -106,6 +107,7 @@ def test_lenet_without_padding_has_the_size_of_niid_bench():
     assert LeNet(padded=False).build_module((1, 16, 16), 10)(torch.zeros(2, 1, 16, 16)).shape == (2, 10)
 
 
+@pytest.mark.slow
 def test_dropout_changes_training_reproducibly_and_is_off_in_evaluation(tmp_path):
     def train(name, dropout, rate=0.1):
         model = {"name": "mlp_dropout", "hidden": [8], "dropout": dropout}

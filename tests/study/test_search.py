@@ -98,6 +98,7 @@ def fake_results(folder: Path, batch: Any) -> list[RunResult]:
     return found
 
 
+@pytest.mark.slow
 def test_search_minimizes_the_loss_by_default(tmp_path: Path) -> None:
     _, batches = create_search(trials=48, batch=8, prune=False)
     batch = first = next(batches)
@@ -177,6 +178,7 @@ def test_invalid_search_is_rejected(swept: dict[str, Any], message: str) -> None
     assert message in str(error.value)
 
 
+@pytest.mark.slow
 def test_json_schema_validates_searches() -> None:
     jsonschema.validate(TOY, json_schema())
     wrong = TOY | {"sweep": {"search": "tpe", "client.lr": {"low": 1}}}

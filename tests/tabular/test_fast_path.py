@@ -14,6 +14,8 @@ from fedsim.tabular.arrow_reader import ArrowColumn
 from fedsim.tabular.formats import TableFormatOptions
 from fedsim.tabular.numbers import NumberParser
 
+pytestmark = pytest.mark.slow
+
 KINDS = [
     lambda rng: repr(rng.gauss(0, 1) * 10 ** rng.randint(-9, 9)),
     lambda rng: str(rng.randint(-3, 3)),

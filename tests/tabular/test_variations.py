@@ -187,6 +187,7 @@ def assert_identical(found: list[Any], expected: list[Any]) -> None:
 
 @pytest.mark.parametrize("variation", VARIATIONS)
 @pytest.mark.parametrize("reader", READERS)
+@pytest.mark.slow
 def test_a_saved_file_reads_like_the_clean_one(reader: str, variation: str, tmp_path: Path) -> None:
     rows, read = READERS[reader]
     clean = read(Saved().write(tmp_path, rows))
@@ -334,6 +335,7 @@ NUMBERS = st.integers(-(10**7), 10**7) | st.integers(-(10**7), 10**7).map(lambda
 
 @settings(max_examples=60, derandomize=True, deadline=None, database=None)
 @given(dialects(), st.lists(st.tuples(WORDS, NUMBERS, NUMBERS), min_size=1, max_size=6), st.permutations(range(3)))
+@pytest.mark.slow
 def test_a_table_in_a_random_dialect_is_read_back(saved: Saved, body: list[Any], order: list[int]) -> None:
     """The only allowed error is an ambiguous decimal mark, and `decimal` must resolve it."""
     body = [*body, ("other", 0, 0)] * 5

@@ -90,6 +90,7 @@ def run_to_final_metrics(scenario: dict[str, Any], out: Path, **task: Any) -> di
     return {name: float(value) for name, value in last.items() if value} | {"params": run.summary["params_sha256"]}
 
 
+@pytest.mark.slow
 def test_a_custom_squared_loss_equals_the_built_in_one(scenario: dict[str, Any], tmp_path: Path) -> None:
     builtin, own, half = (
         run_to_final_metrics(scenario, tmp_path / str(k), loss=loss)
@@ -223,6 +224,7 @@ def seen(output, y):
 """
 
 
+@pytest.mark.slow
 def test_a_custom_loss_may_receive_integer_targets_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     about = {

@@ -49,6 +49,7 @@ def make_rows(count, seed):
     [{"client__lane": 1}, {"client__lane": 2}, {"client__lane": 2, "task": {"loss": token_loss}}],
     ids=["sequential", "vmap", "custom loss"],
 )
+@pytest.mark.slow
 def test_training_and_evaluation_equal_pytorchs_ignore_index(tmp_path, options):
     (x, y), (x_test, y_test) = make_rows(30, 0), make_rows(20, 1)
     client = (np.arange(30) >= 11).astype(int)  # The smaller client's batch is padded in a lane.

@@ -92,6 +92,7 @@ def test_binary_channels_without_any_positives_do_not_count():
 
 
 @pytest.mark.parametrize(("shape", "channels"), [((), 1), ((3,), 3), ((6, 7), 1), ((1, 6, 7), 1), ((2, 6, 7), 2)])
+@pytest.mark.slow
 def test_soft_and_unknown_targets_equal_pytorch_and_scikit_learn(shape, channels):
     rng = np.random.default_rng(0)
     y = torch.tensor(rng.choice([-100, 0, 0.2, 0.9, 1], (30, *shape)))

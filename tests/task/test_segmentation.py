@@ -44,6 +44,7 @@ LEARNABLE = {
 
 
 @pytest.mark.parametrize("name", LEARNABLE)
+@pytest.mark.slow
 def test_masks_are_learned(name, tmp_path):
     x, y, keys = LEARNABLE[name]
     assert train(tmp_path, x, y, **keys).final["test_accuracy"] > 0.9
@@ -118,6 +119,7 @@ def flattened(axis: int = 2):
 
 
 @pytest.mark.parametrize("loss", [None, "dice"])
+@pytest.mark.slow
 def test_class_scores_may_have_flat_pixels(loss, tmp_path):
     flat, square = (
         train(tmp_path, IMAGES, LABELS, model={"name": flattened, "axis": axis}, task__loss=loss) for axis in (2, 3)
@@ -127,5 +129,6 @@ def test_class_scores_may_have_flat_pixels(loss, tmp_path):
 
 @pytest.mark.parametrize("loss", [None, "dice", "cross_entropy", pixel_loss])
 @pytest.mark.parametrize(("y", "value"), [(255 * BINARY[:, 0], "256"), (with_border(LABELS), "ignore_index: 255")])
+@pytest.mark.slow
 def test_doubtful_masks_cause_a_warning_under_any_loss(loss, y, value):
     assert value in find_warnings(IMAGES, y, task__loss=loss)["task.loss"]

@@ -37,6 +37,7 @@ def one_risk():
 
 @pytest.mark.parametrize("loss", ["cox", declared])
 @pytest.mark.parametrize("model", ["linear", one_risk])
+@pytest.mark.slow
 def test_a_step_sees_one_whole_batch_and_the_test_loss_the_whole_test_set(loss, model):
     client = {"local_steps": 1, "batch_size": 2000, "lr": 1.0, "lane": 3}
     keys = {"task__loss": loss, "model__name": model, "data__clients": 3, "evaluate__batch_size": 70}
@@ -131,6 +132,7 @@ def write_table(folder, event=int, label=("event", "time"), **keys):
 @pytest.mark.parametrize(
     "keys", [{}, {"event": bool}, {"event": {0: "alive", 1: "dead"}.get, "rename_labels": {"alive": 0, "dead": 1}}]
 )
+@pytest.mark.slow
 def test_a_table_trains_as_the_same_arrays(tmp_path, keys):
     np.savez(tmp_path / "d.npz", x=ROWS, y=TARGETS)
     arrays = {"dataset": "npz", "path": str(tmp_path / "d.npz"), "clients": 2}

@@ -35,6 +35,7 @@ def test_the_first_lines_name_the_task_and_the_loss(tmp_path, capsys, caplog):
         (np.c_[BINARY[:, 0], np.exp(ROWS[:, 1])], "linear", "cox"),
     ],
 )
+@pytest.mark.slow
 def test_a_doubtful_guess_names_the_value(y, model, value):
     assert value in find_warnings(ROWS, y, model__name=model)["task.loss"]
     assert not find_warnings(ROWS, y, model__name=model, task__loss="mse")
@@ -55,6 +56,7 @@ def test_ordinary_targets_get_no_warning(y):
         (np.where(UNKNOWN, -1, SOFT), None),
     ],
 )
+@pytest.mark.slow
 def test_soft_and_unknown_targets_are_learned_in_lanes_as_alone(y, loss, tmp_path):
     keys = {"task": {"loss": loss, "ignore_index": -1}, "client__lr": 0.5, "evaluate__clients": "all"}
     alone, together = (train(tmp_path, ROWS + np.sign(ROWS), y, client__lane=lane, **keys).final for lane in (1, 2))
@@ -89,12 +91,14 @@ def test_axes_in_another_order_are_rejected_with_both_shapes(loss):
 @pytest.mark.parametrize(
     ("y", "loss", "shapes"), [(FORECASTS, "mse", [[4, 3], [12], [1, 4, 1, 3]]), (BINARY[:, 0], "bce", [[1], []])]
 )
+@pytest.mark.slow
 def test_flat_outputs_and_axes_of_size_one_change_nothing(y, loss, shapes):
     experiments = [build(ROWS, y, model={"name": shaped, "shape": shape}, task__loss=loss) for shape in shapes]
     assert len({one.evaluator.evaluate(one.trainer.create_initial_model())["loss"] for one in experiments}) == 1
 
 
 @pytest.mark.parametrize("name", ["dice", "iou", "c_index"])
+@pytest.mark.slow
 def test_a_users_metric_may_have_the_name_of_a_newer_built_in(name, tmp_path, monkeypatch):
     def own(output, y):
         return torch.full((len(y),), 7.0)

@@ -36,6 +36,7 @@ def test_meaningless_scenarios_are_rejected(keys, key):
 
 
 @pytest.mark.parametrize("name", ["moon", "fedlc", "fedrs", "fedntd", "feddecorr", "fedsam", "fedcm", "fedproto"])
+@pytest.mark.slow
 def test_batched_and_sequential_training_agree(name, run):
     keys = {"personal" if name == "fedproto" else "strategy": name, "engine": {"kind": "serial", "nodes": 1}}
     keys |= {"data.partition": {"kind": "dirichlet", "alpha": 0.2}, "client": {"local_steps": 2, "batch_size": 8}}
@@ -44,6 +45,7 @@ def test_batched_and_sequential_training_agree(name, run):
         np.testing.assert_allclose(array, single[key], atol=1e-5, err_msg=key)
 
 
+@pytest.mark.slow
 def test_features_can_be_named(run):
     keys = {"model.name": f"{MODULE}:EndsInNorm", "on_client_error": "drop"}
     for layer in (None, "missing"):
@@ -88,6 +90,7 @@ def test_an_installed_plugin_wins_over_a_new_name_only(tmp_path, monkeypatch):
     assert [type(rule).__name__ for rule in rules] == ["Own", "FedProx", "Own"]
 
 
+@pytest.mark.slow
 def test_moon_stores_one_model_for_each_client_seen(run, tmp_path):
     rare = {"strategy": "moon", "data.clients": 100, "participation": {"kind": "bernoulli", "probabilities": 0.1}}
     for rounds, seen in ((2, 19), (5, 41)):
@@ -100,6 +103,7 @@ def test_moon_stores_one_model_for_each_client_seen(run, tmp_path):
     assert 0 < sizes[0] < sizes[1]
 
 
+@pytest.mark.slow
 def test_two_gradients_take_twice_the_simulated_time(run):
     devices = {"devices": {"steps_per_s": [1.0, 1.0]}}
     cases = ({}, {"strategy": "fedsam"}, {"personal": "per_fedavg"})

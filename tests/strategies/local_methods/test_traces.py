@@ -11,6 +11,8 @@ from torch.nn.functional import cosine_similarity, cross_entropy, softplus
 from tests.strategies.local_methods.classifier import COHORTS, EXAMPLES, Normed
 from tests.strategies.local_methods.conftest import MODULE, QUADRATIC, TABLE
 
+pytestmark = pytest.mark.slow
+
 SAM, CM = [0.715, 2.64535, 2.819477], [0.9025, 1.716963, 2.336902]
 STEPS = {
     "fedavg": ({}, [0.81, 2.4369, 2.603985]),
