@@ -27,7 +27,7 @@ def define_group_scores(metric: TaskMetric) -> tuple[Metric, ...]:
         )
         for kind, model, title in (
             ("client", "global", f"group {label}"),
-            ("personal", "personal", f"personal {label}"),
+            ("personal", "personal", f"group personal {label}"),
         )
     )
 
