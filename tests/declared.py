@@ -88,6 +88,7 @@ class Guard:
         if unknown := set(declared) - {"root", *NEEDS}:
             pytest.fail(f"add {', '.join(unknown)} to NEEDS in tests/needs.py", pytrace=False)
         if missing := [text for text in map(_explain_missing, declared) if text]:
+            # A newcomer may lack a program. CI installs them all, so there a skip would lose the test.
             stop = pytest.fail if item.config.getoption("require_needs") else pytest.skip
             stop(f"needs {' and '.join(missing)}")
         self.hide_all_but(declared)

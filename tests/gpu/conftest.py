@@ -96,6 +96,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     if not _needs_gpu(item):
         return
     if PIPES not in os.environ:  # the test was not sent to the child process
+        # A CUDA build without a GPU can run neither device. CI has the CPU build, and must not skip.
         (pytest.fail if item.config.getoption("require_needs") else pytest.skip)(str(_why_no_device()))
     if item.get_closest_marker("simulated") and not simulated_cuda.installed():
         pytest.skip("needs the simulated device, and this is a real GPU")
