@@ -1,0 +1,67 @@
+"""What fedsim asks a running cluster through Ray's private calls, because no public call tells it.
+
+A release of Ray may change these calls, so each function has a fallback with which a run continues.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+log = logging.getLogger(__name__)
+
+Resources = dict[str, float]
+
+
+@contextmanager
+def _falling_back(subject: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception:  # A changed call may raise anything.
+        log.debug("Ray does not tell %s", subject, exc_info=True)
+
+
+def _get_cluster_state() -> Any:
+    from ray._private import state
+
+    return state.state
+
+
+def list_draining_machines() -> set[str]:
+    """Return Ray's ids of the machines that it will shut down. The fallback is none, so they are lost unannounced."""
+    with _falling_back("which machines it drains"):
+        return set(_get_cluster_state().get_draining_nodes())
+    return set()
+
+
+def read_free_resources() -> dict[str, Resources]:
+    """Return what is free on each machine that accepts work, by Ray's id of the machine.
+
+    The fallback deals out the cluster's free resources in order, up to what each machine has.
+    """
+    import ray
+
+    api: Any = ray
+    draining = list_draining_machines()
+    totals = {node["NodeID"]: node["Resources"] for node in api.nodes() if node["Alive"]}
+    machines = [machine for machine in totals if machine not in draining]
+    with _falling_back("what is free on each machine"):
+        reported = _get_cluster_state().available_resources_per_node()
+        return {machine: dict(reported.get(machine, {})) for machine in machines}
+    left = dict(api.available_resources())
+    free = {}
+    for machine in machines:
+        free[machine] = {name: min(amount, left.get(name, 0.0)) for name, amount in totals[machine].items()}
+        left |= {name: left.get(name, 0.0) - amount for name, amount in free[machine].items()}
+    return free
+
+
+def delete_key(key: str, timeout_s: float) -> None:
+    """Delete a key from the cluster's control store. The fallback leaves it there."""
+    with _falling_back("whether it deleted a key"):
+        from ray.experimental import internal_kv
+
+        store: Any = internal_kv
+        store.internal_kv_get_gcs_client().internal_kv_del(key.encode(), False, None, timeout=timeout_s)
