@@ -47,6 +47,9 @@ class Machine:
         ip("-n", self.name, "link", "set", "eth0", "up")
         ip("-n", self.name, "link", "set", "lo", "up")
 
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"started": []}
+
     def start(self, *words: Any, **more: Any) -> subprocess.Popen[str]:
         """Start a command on this machine."""
         command = ["ip", "netns", "exec", self.name, *map(str, words)]
@@ -56,12 +59,13 @@ class Machine:
         self.started.append(process)
         return process
 
-    def ray(self, *options: str) -> None:
-        """Run `ray start` on this machine, with further options such as `--head` or `--address`."""
+    def ray(self, *options: str, setup: str = "true") -> None:
+        """Run `ray start` with further options. The shell command `setup` may mount files and export variables."""
         common = [f"--node-ip-address={self.address}", "--disable-usage-stats", "--object-store-memory=100000000"]
         common.append("--include-log-monitor=false")
         with self.net.starting_ray_node():
-            self.start(BIN / "ray", "start", "--block", *common, *options, stdout=subprocess.DEVNULL)
+            shell = "sh", "-c", f'{setup} && exec "$@"', "sh"
+            self.start(*shell, BIN / "ray", "start", "--block", *common, *options, stdout=subprocess.DEVNULL)
 
     def cut(self) -> None:
         """Disconnect this machine from the network."""
@@ -79,7 +83,7 @@ class Machine:
 
 
 class Network:
-    """Machines that can reach each other and nothing else."""
+    """Machines that can reach each other and nothing else. Their names begin with that of the unique `folder`."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -128,10 +132,10 @@ class Network:
         made.start("timeout", 500, "bash", "-c", answers).communicate()
         return made
 
-    def worker(self, name: str, *options: str) -> Machine:
+    def worker(self, name: str, *options: str, setup: str = "true") -> Machine:
         """Add a Ray worker with resources for one host."""
         made = self.machine(name)
-        made.ray(f"--address={self.machines['head'].address}:{PORT}", "--num-cpus=1", *options)
+        made.ray(f"--address={self.machines['head'].address}:{PORT}", "--num-cpus=1", *options, setup=setup)
         return made
 
     def close(self) -> None:
