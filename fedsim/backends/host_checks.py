@@ -7,6 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache
 
+import torch
+
 from fedsim.clients import gpu
 from fedsim.clients.kernels.native import build, library
 from fedsim.core import ScenarioError
@@ -42,8 +44,10 @@ def require_library(version: str | None, where: str) -> None:
 
 
 def describe_hardware(device: str) -> dict[str, str]:
-    """Return this machine's architecture and processor, and its GPU or a portable library if it has one."""
+    """Return this machine's architecture, processor and vectors, and its GPU or a portable library if it has one."""
     hardware = {"architecture": platform.machine(), "processor": get_processor_name()}
+    # Virtual machines report one name, such as "AMD EPYC", for processors with and without AVX-512.
+    hardware["vectors"] = torch.backends.cpu.get_cpu_capability()
     if device != "cpu":
         return hardware | {"gpu": gpu.get_gpu_name()}
     return hardware | {"library": "portable"} if has_portable_build() else hardware
@@ -67,7 +71,7 @@ class HardwareCheck:
         if "gpu" in hardware:
             parts.append("gpu")
         elif not self.is_portable:
-            parts.append("processor")
+            parts += ["processor", "vectors"]
         *known, own = (" ".join(kind.get(part, "") for part in parts) for kind in (*self.kinds, hardware))
         if known and own not in known:
             effect = "rounding, dropout masks and DP-SGD's noise" if "gpu" in hardware else "rounding"

@@ -226,3 +226,13 @@ def test_portable_build_serves_stored_and_native_runs_but_not_a_new_auto_run(tmp
 @pytest.mark.full
 def test_portable_build_says_that_it_is_one(tmp_path):
     assert ctypes.CDLL(str(build.build_library(tmp_path, portable=True))).fedsim_is_portable() == 1
+
+
+@pytest.mark.parametrize(("is_portable", "warnings"), [(False, 1), (True, 0)])
+def test_processors_of_one_name_are_told_apart_by_their_vectors(is_portable, warnings, monkeypatch):
+    texts = []
+    check = HardwareCheck(lambda text, kind: texts.append(text), is_portable)
+    for vectors in ("AVX2", "AVX512"):
+        monkeypatch.setattr("torch.backends.cpu.get_cpu_capability", lambda vectors=vectors: vectors)
+        check.add("host", describe_hardware("cpu"))
+    assert ["AVX2" in text and "AVX512" in text for text in texts] == [True] * warnings
