@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextvars import ContextVar
 from dataclasses import replace
 
 from fedsim.backends.host import Host, HostSettings
@@ -10,6 +11,9 @@ from fedsim.clients import gpu, reproducible_numerics
 from fedsim.clients.kernels.kernel_selection import LANE_BYTES
 from fedsim.core import ClientData
 from fedsim.task.plugin import move_loss_or_metric_to_device
+
+PROCESS_GPU_SHARE = ContextVar("gpu_share", default=1.0)
+"""The fraction of its GPU that this process has reserved. A study's worker on a cluster sets it."""
 
 
 def create_host(plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> Host:
@@ -26,7 +30,8 @@ def create_host(plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> H
     with gpu.translate_gpu_errors("while loading the model and the data"):
         reproducible_numerics.configure_gpu(deterministic=plan.deterministic)
         # The lane length changes the rounding, so it follows the GPU's total memory and never its free memory.
-        lane_bytes = int(min(LANE_BYTES["cuda"], gpu.get_gpu_memory_bytes() // 2) * plan.gpu_share)
+        share = plan.gpu_share * PROCESS_GPU_SHARE.get()
+        lane_bytes = int(min(LANE_BYTES["cuda"], gpu.get_gpu_memory_bytes() // 2) * share)
         work = replace(plan.work, lane_bytes=plan.work.lane_bytes or lane_bytes)
         task = plan.task
         if task is not None:

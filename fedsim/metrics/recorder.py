@@ -46,6 +46,9 @@ class RunEventRecorder:
         if isinstance(event, RoundDone | Evaluated) and not event.values.keys() <= self._known:
             check_metrics_registered(event.values)
             self._known.update(event.values)
+        self._forward(event)
+
+    def _forward(self, event: Event) -> None:
         for thread in self._threads:
             thread.put(event)
 
@@ -77,6 +80,14 @@ class RunEventRecorder:
             thread.stop()
         # Build the list first, so that all sinks are joined even if one hangs.
         return all([*(thread.join(began + max(timeout_s, thread.patience_s)) for thread in self._threads)])
+
+
+class RemoteEventRecorder(RunEventRecorder):
+    """Delivers the events of a run in another process, which has registered and checked their metrics."""
+
+    def emit(self, event: Event) -> None:
+        """Queue an event for every sink."""
+        self._forward(event)
 
 
 class _EndOfEventQueue:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedsim.core import ScenarioError
+from fedsim.core.config.input_files import resolve_local_path
 from fedsim.data.sources.archives import compute_checksum, extract_files
 from fedsim.data.sources.downloads import DatasetFileDownload
 from fedsim.data.sources.package_downloads import run_package_manager
@@ -65,12 +66,15 @@ class Source:
 
     @property
     def folder(self) -> Path:
-        """The dataset's folder in the download cache."""
-        return get_cache_folder() / self.name
+        """The dataset's folder in the download cache, or the copy of it that a study's driver has sent."""
+        return Path(resolve_local_path(get_cache_folder() / self.name))
 
     @property
     def is_downloaded(self) -> bool:
         """Whether all of the dataset's files are in the download cache. Their checksums are not verified."""
+        # A driver has checked its download, and sends only the files that are read, such as one split of EMNIST.
+        if self.folder != get_cache_folder() / self.name:
+            return True
         official = (
             [name for download in file_set for name in download.unpacked_file_names]
             for file_set in self._list_alternative_downloads()
