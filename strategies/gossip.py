@@ -70,6 +70,7 @@ from fedsim.strategies.peers.model_averaging import (
     ParameterTensorSlices,
     compute_variances,
     find_rescaled,
+    split_entries,
 )
 
 PRESETS: Mapping[str, Mapping[str, Any]] = {
@@ -111,7 +112,8 @@ def merge(
             rescaled, found.vanished[block, k] = find_rescaled(mean, variance, s2, copied)
             factor = np.sqrt(np.divide(s2, variance, out=np.ones(len(s2)), where=rescaled))
             if correct and rescaled.any():
-                xbar[rescaled, part] = (centered * factor[:, None] + mean[:, None])[rescaled]
+                centered *= factor[:, None]
+                np.add(centered, mean[:, None], out=xbar[:, part], where=bool(rescaled.all()) or rescaled[:, None])
             found.factors[block, k] = factor
             found.variance_before[block, k] = variance
             found.variance_after[block, k] = np.where(rescaled & correct, s2, variance)
@@ -124,7 +126,9 @@ def _average(row: ModelAveragingInputs, xbar: Vector) -> None:
         # The other models have weight 0, and 0 * inf would be NaN.
         xbar[:] = row.models[int(row.weights.argmax())]
     else:
-        np.einsum("i,ij->j", row.weights, np.array(row.models, np.float64), out=xbar)  # sum_j m_ij x_j
+        for part in split_entries(len(xbar)):
+            models = np.array([model[part] for model in row.models], np.float64)
+            np.einsum("i,ij->j", row.weights, models, out=xbar[part])  # sum_j m_ij x_j
     if row.own_and_copy is not None:
         xbar += np.subtract(*row.own_and_copy, dtype=np.float64)  # y_i - h_i
 

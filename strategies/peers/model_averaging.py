@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
+from itertools import pairwise
 
 import numpy as np
 import numpy.typing as npt
@@ -127,6 +128,19 @@ class AveragingVarianceStatistics:
     @classmethod
     def allocate(cls, *shape: int) -> AveragingVarianceStatistics:
         return cls(np.zeros(shape), np.zeros(shape), np.ones(shape), np.zeros(shape, bool))
+
+
+@cache
+def split_entries(size: int, step: int = 8192) -> tuple[slice, ...]:
+    """Split a model into parts, so that the float64 copies of several models stay in the CPU's cache.
+
+    The last part takes the remainder, because `einsum` adds in another order if a part is very short.
+
+    >>> split_entries(9, 4)
+    (slice(0, 4, None), slice(4, 9, None))
+    """
+    edges = [0, *range(step, size - step + 1, step), size]
+    return tuple(slice(start, stop) for start, stop in pairwise(edges))
 
 
 def compute_variances(centered: Matrix, mean: Vector) -> Vector:
