@@ -200,7 +200,9 @@ def apply_quick_overrides(scenario: Scenario) -> Scenario:
     quick_node = find_yaml_node_at_path(origin.tree, ("card", "quick"))
     if scenario.card is None or not isinstance(quick_node, MappingNode):
         return scenario if scenario.card is None else override(scenario, list(scenario.card.quick.items()))
-    return _validate_scenario(apply_overrides(raw, [(key, entry.node) for key, entry in quick_node.entries.items()]))
+    short = apply_overrides(raw, [(key, entry.node) for key, entry in quick_node.entries.items()])
+    # These values belong to the card's file, so an entry or the user may replace them without a warning.
+    return _validate_scenario(replace(short, history=replace(short.history, overridden=raw.history.overridden)))
 
 
 def expand_sweep(

@@ -11,7 +11,7 @@ from functools import reduce
 import numpy as np
 import pytest
 
-from fedsim.scenario import expand_sweep, find_warnings, from_dict, override, to_mapping
+from fedsim.scenario import apply_quick_overrides, expand_sweep, find_warnings, from_dict, override, to_mapping
 from fedsim.scenario.lost_values import find_lost_values, list_expected_losses
 from fedsim.study.compare import plan_comparison
 from fedsim.study.search.tuning_options import read_tuning_request
@@ -262,3 +262,12 @@ def test_set_reaches_keys_that_contain_dots():
     assert scenario.across == {"data.partition.alpha": [1, 2]}
     assert scenario.origin.variants[0].scenario.client.momentum == 0.3
     assert not find_lost_values(scenario)
+
+
+def test_only_the_users_overrides_of_a_quick_card_are_reported():
+    card = {"title": "x", "source": {"paper": "x"}, "hours": {"full": 1, "quick": 1}}
+    card |= {"claims": [{"says": "x", "of": "fedavg", "above": 0}], "quick": {"rounds": 2, "client.lr": 0.3}}
+    entries = ["fedavg", {"name": "own", "client": {"lr": 0.5}}]
+    short = apply_quick_overrides(from_dict(BASE | {"card": card, "compare": entries}))
+    assert find_lost_values(override(short, ["rounds=1"])) == []
+    assert [lost.key for lost in find_lost_values(override(short, ["client.lr=0.2"]))] == ["client.lr"]
