@@ -8,6 +8,7 @@ from __future__ import annotations
 import pickle
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from time import perf_counter
 from typing import Any, ClassVar
 
@@ -20,6 +21,7 @@ from fedsim.backends.shared_memory import SharedMemoryReader
 from fedsim.clients import gpu
 from fedsim.core import ClientData, Task
 from fedsim.core.errors import HostLostError
+from fedsim.core.sum_memory import allocating_sums
 
 RETAINED_PHASES = 2
 """The number of phases whose publications stay in shared memory. Other hosts may still read the previous phase."""
@@ -33,6 +35,8 @@ class Worker:
     """Opens the driver's parcels for a `Host`, and packs its answers."""
 
     host_type: ClassVar[Callable[..., Host]] = staticmethod(create_host)
+    shares_memory = True
+    """Whether the driver can read this host's shared memory."""
 
     def __init__(self, plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> None:
         self.reader = SharedMemoryReader()
@@ -49,7 +53,7 @@ class Worker:
         """Return the model name of this host's GPU."""
         return gpu.get_gpu_name()
 
-    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> Any:
         """Call a method on each node that has `arguments`, and return the results by node."""
         return self.host.call_nodes(method, arguments)
 
@@ -60,9 +64,10 @@ class Worker:
     def handle_all(self, calls: Parcel, *published: Any) -> tuple[Answers, float]:
         """Answer a round's requests to this host's nodes, given what the hosts published in the last phase."""
         self._exchange = None
-        replies, seconds, publications = self.host.handle_all(
-            calls.read(self.reader), [self._read_publications(location) for location in published]
-        )
+        with self._summing_in_place():
+            replies, seconds, publications = self.host.handle_all(
+                calls.read(self.reader), [self._read_publications(location) for location in published]
+            )
         return self._pack_answers(replies, publications), seconds
 
     def train_single_client(self, call: Parcel, client: int) -> None:
@@ -107,15 +112,20 @@ class Worker:
         """End a wave if `results` are given, and answer some requests. Those at the positions `later` go on."""
         assert self._exchange is not None, "`begin_requests` comes first"
         began = perf_counter()
-        if results is not None:
-            self._exchange.accept({number: self._read_from_host(parcel) for number, parcel in results.items()})
-            self._exchange.add_trained_lanes(later)
-        replies, publications = self._exchange.finish(positions) if positions else ([], {})
+        with self._summing_in_place():
+            if results is not None:
+                self._exchange.accept({number: self._read_from_host(parcel) for number, parcel in results.items()})
+                self._exchange.add_trained_lanes(later)
+            replies, publications = self._exchange.finish(positions) if positions else ([], {})
         return self._pack_answers(replies, publications), perf_counter() - began
 
     def drop_requests(self) -> None:
         """Abandon a shared round."""
         self._exchange = None
+
+    def _summing_in_place(self) -> AbstractContextManager[None]:
+        """Let the nodes build their sums where the driver reads them."""
+        return allocating_sums(self._replies.allocate_sum) if self.shares_memory else nullcontext()
 
     def _pack_for_hosts(
         self, values: Sequence[Any], packer: SharedMemoryPacker, shares_memory: bool

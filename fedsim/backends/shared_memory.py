@@ -2,7 +2,7 @@
 
 Ray's object store takes milliseconds to create, announce and locate an object of any size. Copying a model into memory
 that the reader has already mapped takes a fraction of a millisecond. Each process overwrites its own segment in every
-round and reads the segments of the others.
+round and reads the segments of the others. An array that is allocated in the segment needs no copy at all.
 
 A segment is anonymous and is found by its owner's process id and file descriptor. It therefore leaves no file behind,
 and it is freed when the processes that use it end, even if they crash. This works only on Linux.
@@ -15,7 +15,9 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import count
+from math import prod
 from typing import Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 import numpy.typing as npt
@@ -51,37 +53,64 @@ class SharedMemory:
     def __init__(self) -> None:
         self._file = self._segment_id = -1
         self._memory: mmap.mmap | None = None
+        self._blocks_by_offset: WeakValueDictionary[int, npt.NDArray[np.uint8]] = WeakValueDictionary()
+
+    def allocate(self, size: int) -> npt.NDArray[np.uint8]:
+        """Return `size` uninitialized bytes of the segment. They are reused once this process has no view of them."""
+        offset = 0
+        for start, block in sorted(self._blocks_by_offset.items()):
+            if offset + _align(size) <= start:
+                break
+            offset = start + len(block)
+        block = np.frombuffer(self._map(offset + _align(size)), np.uint8, _align(size), offset)
+        self._blocks_by_offset[offset] = block
+        return block[:size]
 
     def write(self, arrays: Sequence[npt.NDArray[Any]]) -> list[SharedArrayRef]:
-        """Overwrite the shared memory segment with the given arrays, and return their locations."""
-        # The offset of each array, followed by the total size.
-        *offsets, size = np.cumsum([0, *(-(-array.nbytes // ALIGNMENT) * ALIGNMENT for array in arrays)]).tolist()
-        self._ensure_capacity(size)
-        assert self._memory is not None
-        capacity, locations = len(self._memory), []
-        for array, first in zip(arrays, offsets, strict=True):
-            target = np.frombuffer(self._memory, array.dtype, array.size, first)
-            np.copyto(target.reshape(array.shape), array)
-            locations.append(
-                SharedArrayRef(os.getpid(), self._file, self._segment_id, capacity, first, array.dtype.str, array.shape)
-            )
+        """Return the locations of the arrays, after copying those that are not in the segment yet.
+
+        The next `write` or `allocate` may overwrite them.
+        """
+        offsets = {_get_address(block): offset for offset, block in self._blocks_by_offset.items()}
+        found = [offsets.get(_get_address(array)) if array.flags.c_contiguous else None for array in arrays]
+        free = self.allocate(sum(_align(a.nbytes) for a, offset in zip(arrays, found, strict=True) if offset is None))
+        memory = np.frombuffer(self._map(0), np.uint8)
+        segment = os.getpid(), self._file, self._segment_id, len(memory)
+        locations = []
+        for array, offset in zip(arrays, found, strict=True):
+            start = _get_address(free) - _get_address(memory) if offset is None else offset
+            if offset is None:
+                np.copyto(free[: array.nbytes].view(array.dtype).reshape(array.shape), array)
+                free = free[_align(array.nbytes) :]
+            locations.append(SharedArrayRef(*segment, start, array.dtype.str, array.shape))
         return locations
 
     def close(self) -> None:
-        """Release the shared memory segment. Readers that have already mapped it can still read it."""
-        if self._memory is not None:
-            self._memory.close()
+        """Release the segment. Its arrays stay valid, and so do the readers' mappings."""
+        if self._file >= 0:
             os.close(self._file)
-            self._memory = None
+        self._file = -1
+        self._memory = None
+        self._blocks_by_offset.clear()
 
-    def _ensure_capacity(self, size: int) -> None:
-        # The segment never shrinks, because readers would have to map it again.
-        if self._memory is not None and size <= len(self._memory):
-            return
-        self.close()
-        self._file, self._segment_id = os.memfd_create("fedsim"), next(_segment_ids)
-        os.ftruncate(self._file, max(size, mmap.PAGESIZE))  # an empty file cannot be mapped
-        self._memory = mmap.mmap(self._file, 0)
+    def _map(self, size: int) -> mmap.mmap:
+        """Return a mapping of the whole segment, which grows to at least `size` bytes."""
+        if self._file < 0:
+            self._file = os.memfd_create("fedsim")
+        # After each change of its size, readers must map the segment again. Untouched pages cost no memory.
+        if self._memory is None or size > len(self._memory):
+            os.ftruncate(self._file, max(size, mmap.PAGESIZE if self._memory is None else len(self._memory) * 3 // 2))
+            self._memory = mmap.mmap(self._file, 0)
+            self._segment_id = next(_segment_ids)
+        return self._memory
+
+
+def _align(size: int) -> int:
+    return max(1, -(-size // ALIGNMENT)) * ALIGNMENT
+
+
+def _get_address(array: npt.NDArray[Any]) -> int:
+    return array.ctypes.data
 
 
 class SharedMemoryReader:
@@ -106,8 +135,7 @@ class SharedMemoryReader:
             finally:
                 os.close(file)  # The mapping stays valid without the descriptor.
             self._mapped[location.pid] = location.segment_id, memory
-        # For shape () the product is 1, and it would be a float without `dtype`.
-        size = int(np.prod(location.shape, dtype=np.int64))
+        size = prod(location.shape)
         return np.frombuffer(memory, np.dtype(location.dtype), size, location.offset).reshape(location.shape)
 
     def unmap_segment(self, process: int) -> None:

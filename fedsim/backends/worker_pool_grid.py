@@ -40,6 +40,8 @@ TIMEOUT_MARGIN_S = 10.0
 """The time that a host may take in addition to its clients' `client.timeout_s`."""
 HEARTBEAT_TIMEOUT_S = 20.0
 """A host that has sent no heartbeat for this long counts as frozen and is killed."""
+HELD_REPLIES_PER_HOST = 2
+"""So many replies of any size may wait in shared memory, where the driver adds them all in one pass."""
 SHARED_MEMORY_BYTES_PER_S, NETWORK_BYTES_PER_S = 2e9, 2.5e8
 """About how fast two hosts exchange an update: on one machine, and on different machines."""
 
@@ -125,9 +127,14 @@ class WorkerPoolGrid(NodeGrid):
         if not isinstance(work, Mapping):
             return super().send_training_tasks(work)
         requests = {str(node): (node, task) for node, task in work.items()}
-        has_large_replies = bool(list_sums_to_add_on_arrival(work, self._size))
+        has_large_replies = bool(self._list_sums_to_add_on_arrival(work))
         self._send_requests(next((task.round for task in work.values()), 0), requests, has_large_replies)
         return PendingTrainingTasks([*requests], work)
+
+    def _list_sums_to_add_on_arrival(self, tasks: Mapping[int, Task]) -> list[str]:
+        if self.hosts.shares_memory and len(tasks) <= HELD_REPLIES_PER_HOST * self.num_hosts:
+            return []
+        return list_sums_to_add_on_arrival(tasks, self._size)
 
     def submit_messages(self, batch: dict[str, Message]) -> None:
         """Send each host the Flower messages for its nodes."""
@@ -206,7 +213,7 @@ class WorkerPoolGrid(NodeGrid):
         """Wait for the replies to `send_training_tasks`, and return them with each host's training time."""
         if sent.tasks is None:
             return super().collect(sent)
-        names = list_sums_to_add_on_arrival(sent.tasks, self._size)
+        names = self._list_sums_to_add_on_arrival(sent.tasks)
         replies = self._receive(lambda answers: add_sums_on_arrival((reply for _, reply in answers), names))
         return CollectedReplies(replies, self.host_seconds)
 

@@ -4,7 +4,7 @@ import random
 from contextlib import ExitStack, contextmanager
 from unittest import mock
 
-from fedsim.backends import placement
+from fedsim.backends import placement, worker_pool_grid
 from fedsim.backends.host import Host
 from fedsim.backends.host_factory import create_host
 from fedsim.backends.host_worker import Worker
@@ -49,7 +49,7 @@ def scattering_clients(seed=0, *, as_if_large=False):
     ]
     if as_if_large:
         changes += [(placement, name, 1) for name in ("WAVE_BYTES", "WAVE_PIECES", "MIN_NODES_AT_ONCE")]
-        changes += [(reply_sums, "MAX_HELD_BYTES", 0)]
+        changes += [(reply_sums, "MAX_HELD_BYTES", 0), (worker_pool_grid, "HELD_REPLIES_PER_HOST", 0)]
     with ExitStack() as stack:
         for change in changes:
             stack.enter_context(mock.patch.object(*change))

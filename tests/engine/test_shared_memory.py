@@ -53,6 +53,25 @@ def test_reader_follows_grown_and_rewritten_segment(shared: SharedMemory) -> Non
     assert reader.read(again).tolist() == [8, 8, 8]
 
 
+def test_allocated_array_is_sent_in_place_and_survives_growth(shared):
+    total = shared.allocate(80).view(np.float64)
+    total[:] = 1.0
+    copied, in_place, strided = map(SharedMemoryReader().read, shared.write([np.zeros(10**5), total, total[::2]]))
+    total += 1.0
+    assert (copied.any(), in_place.tolist(), strided.tolist()) == (False, [2.0] * 10, [1.0] * 5)
+
+
+def test_memory_is_reused_only_when_no_view_is_left(shared):
+    generator, views = np.random.default_rng(0), {}
+    for step in range(250):
+        block = shared.allocate(int(generator.integers(0, 5000)))
+        block[:] = step
+        views[generator.integers(6)] = step, block[1:]
+        (location,) = shared.write([np.zeros(100)])
+        assert all((view == value).all() for value, view in views.values())
+    assert location.capacity < 20 * 5000
+
+
 def test_arrays_are_read_only(shared: SharedMemory) -> None:
     (posted,) = shared.write([np.arange(4.0)])
     with pytest.raises(ValueError, match="read-only"):

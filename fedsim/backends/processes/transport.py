@@ -78,12 +78,18 @@ class SharedMemoryPacker:
         self._shared_refs: dict[BufferKey, SharedArrayRef | RemoteArray] = {}
         self._live_arrays: list[Bytes] = []
 
+    def allocate_sum(self, size: int) -> npt.NDArray[np.float64]:
+        """Return an uninitialized vector that `write` need not copy. Earlier parcels become invalid."""
+        if self._has_shared_memory and 8 * size > self.inline_bytes:
+            return self._shared.allocate(8 * size).view(np.float64)
+        return np.empty(size)
+
     def write(self, values: Sequence[Any], dumps: Callable[..., bytes] = pickle.dumps) -> list[PickledValueWithArrays]:
         """Pickle values and write their large arrays to shared memory.
 
         The results of an earlier `write` become invalid.
         """
-        pickled = [_pickle_with_buffers(value, dumps) for value in values]
+        pickled = [pickle_with_buffers(value, dumps) for value in values]
         large = {
             _get_array_address_and_size(buffer): buffer
             for _, arrays in pickled
@@ -114,7 +120,7 @@ class SharedMemoryPacker:
         If one of the value's arrays is already in shared memory from the last call of `write`, only its location is
         sent. Other arrays are copied.
         """
-        return self._build_pickled_value_with_arrays(*_pickle_with_buffers(value, pickle.dumps))
+        return self._build_pickled_value_with_arrays(*pickle_with_buffers(value, pickle.dumps))
 
     def _build_pickled_value_with_arrays(self, body: bytes, arrays: Sequence[Bytes]) -> PickledValueWithArrays:
         return PickledValueWithArrays(
@@ -128,7 +134,8 @@ class SharedMemoryPacker:
         self._shared.close()
 
 
-def _pickle_with_buffers(value: Any, dumps: Callable[..., bytes]) -> tuple[bytes, list[Bytes]]:
+def pickle_with_buffers(value: Any, dumps: Callable[..., bytes]) -> tuple[bytes, list[Bytes]]:
+    """Return a value's pickle, and views of the arrays that it leaves out."""
     buffers: list[pickle.PickleBuffer] = []
     body = dumps(value, protocol=5, buffer_callback=buffers.append)
     return body, [np.frombuffer(buffer.raw(), np.uint8) for buffer in buffers]
