@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import os
 import threading
-import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import ray
-from ray.experimental import internal_kv
 
-from fedsim.backends.heartbeat import HEARTBEAT_S
 from fedsim.backends.host import PublishedModels
 from fedsim.backends.host_checks import describe_hardware
-from fedsim.backends.host_worker import Worker
+from fedsim.backends.host_worker import Parcel, Worker
+from fedsim.backends.processes.transport import Bytes
 from fedsim.backends.ray import version_check
+from fedsim.backends.ray.chunks import ChunkedResult, ChunkSource
+from fedsim.backends.ray.heartbeats import send_heartbeats
 from fedsim.backends.ray.transport import ObjectStorePacker
 from fedsim.backends.shared_memory import SharedArrayRef, has_shared_memory
 from fedsim.core.contracts import Ids
@@ -30,8 +29,9 @@ class HostActor(Worker):
     """A `Worker` that uses Ray's object store wherever shared memory does not reach."""
 
     def __init__(self, plan: Any, data: Any, nodes: Sequence[int], heartbeat_key: str) -> None:
-        threading.Thread(target=_send_heartbeats, args=(heartbeat_key,), daemon=True).start()
+        threading.Thread(target=send_heartbeats, args=(heartbeat_key,), daemon=True).start()
         self.shares_memory = False
+        self._chunks = ChunkSource()
         self._free_ram = read_free_ram()
         self._failure: Exception | None = None
         try:
@@ -67,11 +67,21 @@ class HostActor(Worker):
         """Return the versions of Python and of the packages that this actor uses."""
         return version_check.read_software_versions()
 
+    def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> ChunkedResult:
+        return self._chunks.offer(super().call_nodes(method, arguments))
+
+    def call_host(self, method: str, arguments: Parcel) -> ChunkedResult:
+        return self._chunks.offer(super().call_host(method, arguments))
+
+    def read_chunk(self, start: int, stop: int) -> Bytes:
+        """Return a range of the bytes of the last `ChunkedResult`."""
+        return self._chunks.read(start, stop)
+
     def _create_network_packer(self) -> ObjectStorePacker:
         return ObjectStorePacker(FETCH_TIMEOUT_S)
 
     def _pack_replies(self, replies: list[Any]) -> Any:
-        return super()._pack_replies(replies) if self.shares_memory else replies
+        return super()._pack_replies(replies) if self.shares_memory else self._chunks.offer(replies)
 
     def select_published(self, reads: Sequence[Ids], *published: PublishedModels) -> list[Any]:
         """Publish the rows of each of these sets of clients separately, and return their locations."""
@@ -84,14 +94,3 @@ class HostActor(Worker):
     def _read_publications(self, location: Any) -> PublishedModels:
         publications: PublishedModels = location  # Ray has replaced the reference by its object.
         return publications
-
-
-def _send_heartbeats(heartbeat_key: str) -> None:
-    """Send heartbeats by increasing a counter in Ray's key-value store. The counter stops if this process freezes."""
-    beats = 0
-    while True:
-        beats += 1
-        # The control service may only be busy. If the cluster is gone, Ray ends this process.
-        with suppress(Exception):
-            internal_kv._internal_kv_put(heartbeat_key, str(beats), overwrite=True)
-        time.sleep(HEARTBEAT_S)

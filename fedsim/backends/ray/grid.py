@@ -15,7 +15,7 @@ from fedsim.backends.ray.hosts import RayActorPool
 from fedsim.backends.worker_pool import WorkerRoundJob
 from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 from fedsim.core.contracts import Ids
-from fedsim.core.errors import ClusterLostError, HostLostError
+from fedsim.core.errors import CapacityError, ClusterLostError, HostLostError
 
 
 class _HostActor(HostActor):
@@ -58,6 +58,11 @@ class RayGrid(WorkerPoolGrid):
             capacity_s=capacity_s,
             notice=self.notice,
         )
+        try:
+            self.hosts.check_object_stores(4 * self._size)
+        except CapacityError:
+            self.close()
+            raise
 
     def describe_backend_settings(self) -> dict[str, Any]:
         """Add the kinds of hardware that the hosts have reported."""

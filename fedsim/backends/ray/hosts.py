@@ -7,24 +7,26 @@ import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 from uuid import uuid4
 
 import numpy as np
 import ray
 from ray.exceptions import ActorUnavailableError, GetTimeoutError, OutOfMemoryError, RayError, RayTaskError
-from ray.experimental import internal_kv
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from fedsim.backends import worker_pool_grid
 from fedsim.backends.grid import NoticeCallback
-from fedsim.backends.heartbeat import WAIT_NOTICE_S, HeartbeatTimer
+from fedsim.backends.heartbeat import WAIT_NOTICE_S
 from fedsim.backends.host_checks import HardwareCheck, NativeLibraryError
 from fedsim.backends.processes.transport import PickledValueWithArrays, SharedMemoryPacker
 from fedsim.backends.ray import cluster as ray_cluster
 from fedsim.backends.ray import version_check
 from fedsim.backends.ray.actor import HostActor
-from fedsim.backends.ray.transport import ObjectStorePacker
+from fedsim.backends.ray.chunks import ChunkedResult
+from fedsim.backends.ray.heartbeats import HeartbeatMonitor, delete_heartbeat_key
+from fedsim.backends.ray.transport import ObjectStorePacker, check_object_stores
 from fedsim.backends.shared_memory import SharedMemory, SharedMemoryReader, has_shared_memory
 from fedsim.backends.worker_pool import LostError, format_host_name, read_parcel, suggest_memory_savings
 from fedsim.clients import gpu
@@ -32,8 +34,6 @@ from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import attach_class_source_code
 from fedsim.system.process_resources import count_oom_kills, read_command_line
 
-HEARTBEAT_READ_TIMEOUT_S = 2.0
-"""Time limit for reading a heartbeat from the cluster's control service."""
 LOSS_DETECTION_S = 5.0
 """How long to wait, after a broken connection, for the dead Ray process to become detectable."""
 FIRST_CALL_TIMEOUT_S = 30.0
@@ -89,7 +89,7 @@ class RayActorPool:
         self._actor_class = ray.remote(num_cpus=cpus, num_gpus=gpus, max_restarts=0, scheduling_strategy="SPREAD")(
             actor
         )
-        self._token = uuid4().hex
+        self._heartbeat_prefix = f"fedsim-pulse-{uuid4().hex}"
         self._cluster = ray_cluster.ClusterFailureDetector("`fedsim resume` continues from the last checkpoint")
         self._oom_kills = count_oom_kills()
         self._pid_and_node_id: dict[int, tuple[int, str]] = {}
@@ -137,9 +137,16 @@ class RayActorPool:
         return self._remote_packer.pickle_without_shared_memory_write(value)
 
     def read(self, host: int, parcel: Any, *, copy: bool = False) -> Any:
-        """Open a host's parcel of replies. A host on another machine sends the replies themselves."""
-        is_packed = isinstance(parcel, PickledValueWithArrays)
-        return read_parcel(parcel, self.reader, self.name(host), copy=copy) if is_packed else parcel
+        """Open a host's parcel of replies, or fetch them from another machine."""
+        if isinstance(parcel, ChunkedResult):
+            wait = partial(self.wait_for_result_copy, host=host, doing="send its result")
+            return parcel.fetch(partial(self.call, host, "read_chunk"), wait)
+        return read_parcel(parcel, self.reader, self.name(host), copy=copy)
+
+    def check_object_stores(self, model_bytes: int) -> None:
+        """Raise CapacityError if a round's messages do not fit through the object store of a machine."""
+        remote = {node for host, (_, node) in self._pid_and_node_id.items() if host not in self.local_hosts}
+        check_object_stores(remote, model_bytes)
 
     def release(self, host: int) -> None:
         """Stop mapping a host's replies into this process."""
@@ -175,10 +182,11 @@ class RayActorPool:
         ClusterLostError : the host raised any other exception, or the cluster is gone.
         """
         began = last_notice = time.monotonic()
-        heartbeat = _HeartbeatMonitor(self._build_heartbeat_key(host))
+        heartbeat = HeartbeatMonitor(self._build_heartbeat_key(host))
         while True:
             try:
-                return ray.get(reference, timeout=1.0)
+                result = ray.get(reference, timeout=1.0)
+                return self.read(host, result) if isinstance(result, ChunkedResult) else result
             except GetTimeoutError:
                 pass
             except RayTaskError as error:
@@ -228,12 +236,13 @@ class RayActorPool:
         for actor in [] if ray_cluster.list_dead_ray_processes() else self.actors:
             ray.kill(actor, no_restart=True)
         self.actors = []
+        delete_heartbeat_key(self._heartbeat_prefix, is_prefix=True)
         self._test_memory.close()
         self._local_packer.close()
         self._remote_packer.close()
 
     def _build_heartbeat_key(self, host: int) -> str:
-        return f"fedsim-pulse-{self._token}-{host}"
+        return f"{self._heartbeat_prefix}-{host}"
 
     def _start_actor(self, host: int) -> Any:
         self._departed_before[host] = _count_machines_that_left_cluster()
@@ -346,24 +355,6 @@ class RayActorPool:
             )
         detail = reason.rpartition("The actor ")[2].partition(". ")[0][:160]
         return LostError("host-lost", f"{self.name(host)} was lost ({type(error).__name__}: {detail})")
-
-
-class _HeartbeatMonitor:
-    """Measures the time since a Ray actor last increased its heartbeat counter."""
-
-    def __init__(self, key: str) -> None:
-        self._key = key
-        self._last: bytes | None = None
-        self._silence = HeartbeatTimer()
-
-    def seconds_since_heartbeat(self) -> float:
-        try:  # Without a time limit, a dead control service would block this call until Ray kills the driver.
-            client: Callable[[], Any] = internal_kv.internal_kv_get_gcs_client
-            beat = client().internal_kv_get(self._key.encode(), None, timeout=HEARTBEAT_READ_TIMEOUT_S)
-        except RayError:
-            beat = self._last  # no answer counts as no heartbeat
-        previous, self._last = self._last, beat
-        return self._silence.record_heartbeat_check(heartbeat=beat != previous)
 
 
 def _list_ray_nodes() -> list[dict[str, Any]]:

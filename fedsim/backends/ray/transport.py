@@ -5,14 +5,17 @@ Each large array is one object, which Ray copies to a machine once, however many
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from math import ceil
 from typing import Any
 
 import ray
 from ray.exceptions import RayError
 
 from fedsim.backends.processes.transport import Bytes, SharedMemoryPacker
+from fedsim.backends.ray.chunks import CHUNK_BYTES, CHUNKS_IN_FLIGHT
+from fedsim.core import CapacityError
 
 INLINE_BYTES = 100_000
 """Arrays up to this size are sent inside the call."""
@@ -44,3 +47,25 @@ class ObjectStorePacker(SharedMemoryPacker):
 
     def _store(self, arrays: Sequence[Bytes]) -> list[StoredArray]:
         return [StoredArray(ray.put(array), self._timeout_s) for array in arrays]
+
+
+def check_object_stores(machines: Collection[str], model_bytes: int) -> None:
+    """Raise CapacityError unless the model and the chunks of a reply fit into each object store on their way.
+
+    `machines` has Ray's IDs of the machines whose hosts do not share the driver's memory.
+    """
+    if not machines:
+        return
+    used = {*machines, ray.get_runtime_context().get_node_id()}
+    reply_bytes = CHUNKS_IN_FLIGHT * CHUNK_BYTES
+    list_machines: Callable[[], list[dict[str, Any]]] = ray.nodes
+    for machine in list_machines():
+        size = machine["Resources"].get("object_store_memory")
+        if machine["NodeID"] in used and size is not None and size < model_bytes + reply_bytes:
+            # The last round's model may still be there when the next one arrives.
+            advised = ceil(2 * (model_bytes + reply_bytes) / 10**8) * 10**8
+            raise CapacityError(
+                f"engine.address: Ray's object store on {machine['NodeManagerAddress']} has {size / 1e6:,.0f} MB, but "
+                f"a round needs {model_bytes / 1e6:,.0f} MB for the model and {reply_bytes / 1e6:.0f} MB for the "
+                f"replies; start Ray there with --object-store-memory={advised}, plus the size of the dataset"
+            )
