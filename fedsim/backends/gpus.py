@@ -44,12 +44,12 @@ def count_hosts_that_fit_gpus(
     """
     total = 0
     for machine in machines:
-        gpus = floor(machine.get("GPU", 0))
-        limits = [gpus * floor(1 / gpus_per_host + _EPSILON) if gpus_per_host < 1 else gpus // gpus_per_host]
-        limits += [
-            machine.get("CPU", inf),
-            *(machine.get(key, 0) / amount for key, amount in (resources or {}).items()),
-        ]
+        limits = [machine.get("CPU", inf), *(machine.get(key, 0) / amount for key, amount in (resources or {}).items())]
+        whole, part = divmod(machine.get("GPU", 0), 1)
+        if gpus_per_host >= 1:
+            limits.append(whole // gpus_per_host)
+        elif gpus_per_host:
+            limits.append(whole * floor(1 / gpus_per_host + _EPSILON) + part / gpus_per_host)
         total += floor(min(limits) + _EPSILON)
     return total
 
@@ -108,5 +108,7 @@ def place_hosts_on_gpus(
                 and count_hosts_that_fit_gpus(machines, fraction, resources) >= hosts
             ):
                 break
+        else:
+            fraction = gpus_per_host or fraction
         reserved = max(gpus_per_host, fraction)
     return GpuPlacement(hosts, reserved, min(1.0, gpus_per_host or reserved))

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain, count, repeat
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from fedsim.backends.ray import autoscaler, cluster
+from fedsim.backends.ray import autoscaler, cluster, private
 from fedsim.backends.ray.autoscaler import AutoscalerStatus
 from fedsim.backends.ray.cluster import choose_number_of_hosts
 from fedsim.core import CapacityError
@@ -23,12 +25,27 @@ class MockCluster:
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.patch = patch
         self.requests: list[Any] = []
-        patch.setattr(cluster, "POLL_S", 0.0)
+        self.busy_cores = 0
+        patch.setattr(cluster, "time", SimpleNamespace(monotonic=time.monotonic, sleep=self.advance))
+        patch.setattr(cluster, "list_live_machines", lambda: {"a": {"Resources": self.total}})
+        patch.setattr(private, "read_free_resources", lambda: {"a": self.free})
         patch.setattr(autoscaler, "requesting_resources", self.requested)
         patch.setattr(autoscaler, "read_autoscaler_status", lambda: None)
 
     def resources(self, *totals: dict[str, float]) -> None:
-        self.patch.setattr("ray.cluster_resources", partial(next, chain(totals, repeat(totals[-1]))))
+        """Set the resources of the only machine: now, and after each wait."""
+        self.totals = chain(totals, repeat(totals[-1]))
+        self.advance(0)
+
+    def advance(self, _: float) -> None:
+        self.total = next(self.totals)
+
+    @property
+    def free(self) -> dict[str, float]:
+        return self.total | {"CPU": self.total.get("CPU", 0) - self.busy_cores}
+
+    def find_machine(self, count: int, bundle: Any) -> str | None:
+        return "a" if all(self.free.get(name, 0) >= count * amount for name, amount in bundle.items()) else None
 
     def launching(self, *states: bool) -> None:
         self.patch.setattr(
@@ -38,10 +55,10 @@ class MockCluster:
         )
 
     @contextmanager
-    def requested(self, bundles: Sequence[Any]) -> Iterator[None]:
+    def requested(self, bundles: Sequence[Any]) -> Iterator[Any]:
         self.requests.append(bundles)
         try:
-            yield
+            yield [SimpleNamespace(find_machine=partial(self.find_machine, *pair)) for pair in enumerate(bundles, 1)]
         finally:
             self.requests.append("withdrawn")
 
@@ -88,7 +105,7 @@ def test_without_an_autoscaler_the_wait_ends_with_the_first_machine(
     ray: MockCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     notices: list[str] = []
-    ray.resources({}, {}, {"CPU": 0.0}, {"CPU": 2.0}, {"CPU": 4.0})
+    ray.resources({}, {"CPU": 0.0}, {"CPU": 2.0}, {"CPU": 2.0}, {"CPU": 4.0})
     monkeypatch.setattr(cluster, "WAIT_NOTICE_S", 0.0)
     assert (
         choose_number_of_hosts("auto", 4, 0.0, {}, capacity_timeout_s=60.0, notice=lambda _, kind: notices.append(kind))
@@ -118,8 +135,17 @@ def test_an_autoscaler_that_has_stopped_is_not_waited_for(ray: MockCluster, monk
     assert choose_number_of_hosts("auto", 8, 0.0, {}, capacity_timeout_s=60.0, notice=pytest.fail) == 2
 
 
-@pytest.mark.parametrize(("idle", "at_most", "expected"), [(32, 100, 32), (32, 20, 20), (10, 100, 10), (0, 100, 4)])
-def test_auto_uses_the_idle_cores_beyond_one_per_node(idle, at_most, expected, monkeypatch):
-    monkeypatch.setattr("ray.cluster_resources", lambda: {"CPU": 32.0})
-    monkeypatch.setattr("ray.available_resources", lambda: {"CPU": float(idle)})
+@pytest.mark.parametrize(("idle", "at_most", "expected"), [(32, 100, 32), (32, 20, 20), (10, 100, 10), (1, 100, 1)])
+def test_auto_uses_the_idle_cores(idle, at_most, expected, ray):
+    ray.resources({"CPU": 32.0})
+    ray.busy_cores = 32 - idle
     assert choose_number_of_hosts("auto", 4, 0.0, {}, capacity_timeout_s=0.0, notice=None, at_most=at_most) == expected
+
+
+@pytest.mark.parametrize(("gpus", "expected"), [(1, ["waiting"]), (0, ["waiting", "device"])])
+def test_device_auto_asks_the_autoscaler_for_a_gpu_and_reports_a_refusal(gpus, expected, ray):
+    notices = []
+    ray.resources({"CPU": 2}, {"CPU": 2}, {"CPU": 4, "GPU": gpus})
+    ray.launching(False, True, True, False)
+    assert cluster.find_gpus({}, 60.0, lambda _, kind: notices.append(kind)) == bool(gpus)
+    assert (notices, ray.requests) == (expected, [[{"CPU": 1.0, "GPU": 1.0}], "withdrawn"])

@@ -60,10 +60,16 @@ def test_idle_gpus_are_reported_with_the_number_of_nodes_that_uses_them(lane_siz
 )
 def test_placement_on_a_cluster(gpus, options, expected, monkeypatch):
     resources = {"CPU": 8.0, "GPU": float(gpus)}
-    monkeypatch.setattr("ray.nodes", lambda: [{"Alive": True, "Resources": resources}])
-    monkeypatch.setattr("ray.cluster_resources", lambda: resources)
+    monkeypatch.setattr("ray.nodes", lambda: [{"NodeID": "a", "Alive": True, "Resources": resources}])
+    monkeypatch.setattr("fedsim.backends.ray.private.read_free_resources", lambda: {"a": resources})
     monkeypatch.setattr("fedsim.backends.ray.autoscaler.read_autoscaler_status", lambda: None)
-    assert place_hosts_on_ray_gpus(RayEngine(address="auto", **options), 4, 4, pytest.fail) == expected
+    engine, notices = RayEngine(address="auto", **options), []
+    assert place_hosts_on_ray_gpus(engine, 4, 4, lambda _, kind: notices.append(kind)) == expected
+    assert notices == ["device"] * (expected is None)
+
+
+def test_a_host_reserves_no_more_than_the_free_part_of_a_gpu():
+    assert place_hosts_on_gpus([{"GPU": 0.5}], 4, gpus_per_host=0.5) == GpuPlacement(1, 0.5, 0.5)
 
 
 def test_the_device_keys_change_no_hash_and_cpu_overrides_gpus_per_host():

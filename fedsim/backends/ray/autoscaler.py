@@ -2,7 +2,7 @@
 
 The request consists of one placement group per actor. `ray.autoscaler.sdk.request_resources` is not used because a
 cluster has only one such request: two runs would overwrite each other's, and a killed driver would leave machines
-running indefinitely. Ray removes a placement group when its driver ends, however it ends.
+running indefinitely.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ import json
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, NamedTuple
+
+from fedsim.backends.ray.reservations import Reservation, release, reserve_separately
 
 TIMEOUT_S = 5
 """Time limit for reading the autoscaler's status."""
@@ -36,23 +38,16 @@ class AutoscalerStatus(NamedTuple):
 
 
 @contextmanager
-def requesting_resources(bundles: Sequence[Mapping[str, float]]) -> Iterator[None]:
+def requesting_resources(bundles: Sequence[Mapping[str, float]]) -> Iterator[list[Reservation]]:
     """Request resources from the Ray cluster while this block runs, so that the autoscaler adds machines.
 
     Each item of `bundles` gives the resources of one actor. The request is withdrawn when the block ends.
     """
-    from ray.exceptions import RayError
-    from ray.util.placement_group import placement_group, remove_placement_group
-
-    groups = []
+    reservations = reserve_separately(bundles)
     try:
-        for bundle in bundles:
-            groups.append(placement_group([{name: amount for name, amount in bundle.items() if amount > 0}]))
-        yield
+        yield reservations
     finally:
-        with suppress(RayError, OSError):  # the cluster is gone, and the request with it
-            for group in groups:
-                remove_placement_group(group)
+        release(reservations)
 
 
 def read_autoscaler_status() -> AutoscalerStatus | None:

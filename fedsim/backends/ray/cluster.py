@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
+from fedsim.backends.gpus import count_hosts_that_fit_gpus
 from fedsim.backends.heartbeat import WAIT_NOTICE_S
-from fedsim.backends.ray import autoscaler
+from fedsim.backends.ray import autoscaler, private
 from fedsim.core import CapacityError, ClusterLostError
 
 if TYPE_CHECKING:
@@ -19,7 +20,8 @@ CONNECT_TIMEOUT_S = 14.0
 CHECK_INTERVAL_S = 5.0
 """Interval at which the driver checks the control service. After a minute without it, Ray would kill the driver."""
 POLL_S = 0.5
-"""Interval at which the driver looks for new machines while it waits for them."""
+"""Interval at which the driver looks for new machines while it waits for them. Ray reports freed resources
+within this time."""
 
 
 def check_cluster_reachable(address: str) -> None:
@@ -118,13 +120,13 @@ def choose_number_of_hosts(
 ) -> int:
     """Return how many hosts (Ray actors) to start.
 
-    If `requested` is "auto" and the Ray cluster is too small for one host per node, the function asks Ray's autoscaler
+    If `requested` is "auto" and too little is free for one host per node, the function asks Ray's autoscaler
     for more machines. It waits until all hosts fit or the autoscaler stops adding machines, and then stops asking.
     On a cluster without an autoscaler, it waits only until one host fits.
 
     Parameters
     ----------
-    requested : the number of hosts, or "auto" for as many as the cluster can run.
+    requested : the number of hosts, or "auto" for as many as fit into what is free on each machine.
     num_nodes : the number of nodes.
     gpus_per_host, resources : what each host needs in addition to one CPU.
     classes : the hosts that are dedicated to certain nodes (`engine.classes`). Their resources are set aside first.
@@ -142,71 +144,98 @@ def choose_number_of_hosts(
         return min(requested, at_most)
     if num_nodes == 0:
         return 0
-    if 0 < gpus_per_host < 1:  # A fraction cannot span two GPUs, so a host with 0.6 uses up a whole one.
-        gpus_per_host = int(10_000 / int(1 / gpus_per_host + 1e-9)) / 10_000
-    needed, others = _list_needs(gpus_per_host, resources, classes)
-
-    def choose(fits: int) -> int:
-        if min(fits, at_most) <= num_nodes:
-            return min(fits, at_most)
-        # Further hosts are optional, so they do not wait for cores that other jobs are using.
-        return max(num_nodes, min(count_hosts_on_idle_resources(gpus_per_host, resources, classes), at_most))
-
-    fits, shortage = _count_hosts_that_fit_cluster(needed, others)
+    needed = {"CPU": 1.0, "GPU": gpus_per_host, **resources}
+    others = _list_needs_of_classes(gpus_per_host, classes)
+    fits = count_hosts_on_idle_resources(gpus_per_host, resources, classes)
+    if fits < min(at_most, count_hosts_that_fit_gpus(list_total_resources(), gpus_per_host, resources)):
+        # The previous run may have ended just now.
+        time.sleep(POLL_S)
+        fits = count_hosts_on_idle_resources(gpus_per_host, resources, classes)
     if fits >= num_nodes or (fits > 0 and (not grow or autoscaler.read_autoscaler_status() is None)):
-        return choose(fits)
+        return min(fits, at_most)
     began = reported = time.monotonic()
-    with autoscaler.requesting_resources([*others, *[needed] * num_nodes]):
+    with autoscaler.requesting_resources([*others, *[needed] * num_nodes]) as reservations:
         growth = autoscaler.ClusterGrowthMonitor()
         while True:
             # The status is read first, so that a machine that has just left the pending list is counted below.
             finished = not grow or growth.has_stopped_adding_machines()
-            fits, shortage = _count_hosts_that_fit_cluster(needed, others)
+            fits = sum(reservation.find_machine() is not None for reservation in reservations[len(others) :])
             now = time.monotonic()
             timed_out = now - began >= capacity_timeout_s
             if fits >= num_nodes or (fits > 0 and (finished or timed_out)):
-                return choose(fits)
+                break
             if timed_out:
                 raise CapacityError(
-                    f"the Ray cluster cannot run any host (worker process): {shortage}; add a machine, or wait longer "
-                    f"(engine.capacity_timeout_s is {capacity_timeout_s:g})"
+                    f"the Ray cluster cannot run any host (worker process): {describe_shortage(needed)}; add a "
+                    f"machine, or wait longer (engine.capacity_timeout_s is {capacity_timeout_s:g})"
                 )
             if notice is not None and now - reported > WAIT_NOTICE_S:
                 reported = now
-                notice(f"waiting for machines to join: {fits} of {num_nodes} hosts fit; {shortage}", kind="waiting")
+                text = f"waiting for resources: {fits} of {num_nodes} hosts fit; {describe_shortage(needed)}"
+                notice(text, kind="waiting")
             time.sleep(POLL_S)
+    time.sleep(POLL_S)
+    return min(at_most, max(fits, count_hosts_on_idle_resources(gpus_per_host, resources, classes)))
+
+
+def find_gpus(resources: Mapping[str, float], capacity_timeout_s: float, notice: Callable[..., None]) -> bool:
+    """Decide `device: auto`: return whether a machine with these custom resources has a GPU, free or not.
+
+    Ray does not tell which machines its autoscaler could add, so the autoscaler is asked for one with a GPU.
+    """
+
+    def has_gpu() -> bool:
+        return count_hosts_that_fit_gpus(list_total_resources(), 1.0, resources) > 0
+
+    if not has_gpu() and autoscaler.read_autoscaler_status() is not None:
+        notice("asking Ray's autoscaler for a machine with a GPU", kind="waiting")
+        deadline = time.monotonic() + capacity_timeout_s
+        with autoscaler.requesting_resources([{"CPU": 1.0, "GPU": 1.0, **resources}]):
+            growth = autoscaler.ClusterGrowthMonitor()
+            while not (growth.has_stopped_adding_machines() or has_gpu() or time.monotonic() > deadline):
+                time.sleep(POLL_S)
+    if has_gpu():
+        return True
+    notice("`device: auto` chose the CPU, because the cluster offers no GPU; `cuda` would wait for one", kind="device")
+    return False
+
+
+def list_total_resources() -> list[dict[str, float]]:
+    """Return what each machine has. Ray leaves out an amount of zero."""
+    return [{"CPU": 0.0, **machine["Resources"]} for machine in list_live_machines().values()]
+
+
+def list_free_resources(avoided: Collection[str] = ()) -> list[dict[str, float]]:
+    """Return what is free on each machine that accepts work and is not `avoided`."""
+    return [{"CPU": 0.0, **free} for machine, free in private.read_free_resources().items() if machine not in avoided]
 
 
 def count_hosts_on_idle_resources(
     gpus_per_host: float, resources: Mapping[str, float], classes: Sequence[HostGroup]
 ) -> int:
     """Return how many hosts could start at once, beside those of `classes`."""
-    return _count_hosts_that_fit_cluster(*_list_needs(gpus_per_host, resources, classes), only_idle=True)[0]
+    machines = list_free_resources()
+    for needs in _list_needs_of_classes(gpus_per_host, classes):
+        for free in machines:
+            if all(free.get(name, 0.0) >= amount for name, amount in needs.items()):
+                free.update({name: round(free.get(name, 0.0) - amount, 4) for name, amount in needs.items()})
+                break
+    return count_hosts_that_fit_gpus(machines, gpus_per_host, resources)
 
 
-def _list_needs(
-    gpus_per_host: float, resources: Mapping[str, float], classes: Sequence[HostGroup]
-) -> tuple[dict[str, float], list[dict[str, float]]]:
-    """Return the resources of a general host, and those of each host of the classes."""
-    base_needs = {"CPU": 1.0, "GPU": gpus_per_host}
-    others = [{**base_needs, **host_class.resources} for host_class in classes for _ in range(host_class.hosts)]
-    return {**base_needs, **resources}, others
+def _list_needs_of_classes(gpus_per_host: float, classes: Sequence[HostGroup]) -> list[dict[str, float]]:
+    return [{"CPU": 1.0, "GPU": gpus_per_host, **group.resources} for group in classes for _ in range(group.hosts)]
 
 
-def _count_hosts_that_fit_cluster(
-    needed: Mapping[str, float], others: Sequence[Mapping[str, float]], *, only_idle: bool = False
-) -> tuple[int, str]:
-    """Return how many more Ray actors fit on the cluster, and a description of the resource that limits them.
+def describe_shortage(needs: Mapping[str, float]) -> str:
+    """Say what a host needs, and how much of that is free in the cluster."""
+    free = list_free_resources()
+    totals = list_total_resources()
 
-    `needed` gives the resources that each new actor needs. `others` gives the resources that are set aside for the
-    run's other actors.
-    """
-    import ray
+    def add(machines: Sequence[Mapping[str, float]], name: str) -> float:
+        return sum(machine.get(name, 0.0) for machine in machines)
 
-    cluster_resources: Callable[[], dict[str, float]] = ray.available_resources if only_idle else ray.cluster_resources
-    total = cluster_resources()
-    free = {name: max(0.0, total.get(name, 0.0) - sum(host.get(name, 0.0) for host in others)) for name in needed}
-    # The quotient may be slightly below a whole number, as 0.3 / 0.1 is.
-    fits = {name: int(free[name] / amount + 1e-9) for name, amount in needed.items() if amount > 0}
-    scarce = min(fits, key=lambda name: fits[name])
-    return fits[scarce], f"each needs {needed[scarce]:g} {scarce}, the cluster has {free[scarce]:g}"
+    names = [name for name, amount in needs.items() if amount]
+    needed = " and ".join(f"{needs[name]:g} {name}" for name in names)
+    found = " and ".join(f"{add(free, name):g} of {add(totals, name):g} {name}" for name in names)
+    return f"a host needs {needed} on one machine, and the cluster has {found} free"

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Sequence
 
 from fedsim.backends.gpus import GpuPlacement, MachineResources, count_hosts_that_fit_gpus, place_hosts_on_gpus
 from fedsim.backends.grid import NoticeCallback
@@ -65,18 +64,19 @@ def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, at_most: int, notice:
     ------
     CapacityError : the cluster does not have enough GPUs for the workers.
     """
-    from fedsim.backends.ray.cluster import choose_number_of_hosts
+    from fedsim.backends.ray import cluster
 
     local = engine.address == "local"
-    if not any(machine.get("GPU") for machine in _list_live_ray_machines()):
-        if engine.device == "auto" and not local:
-            return None
-        if local:
-            raise CapacityError("engine.device: PyTorch finds a GPU, but Ray does not; use `engine.kind: processes`")
+    if local and not any(machine.get("GPU") for machine in cluster.list_total_resources()):
+        raise CapacityError("engine.device: PyTorch finds a GPU, but Ray does not; use `engine.kind: processes`")
+    if engine.device == "auto" and not (
+        local or cluster.find_gpus(engine.resources, engine.capacity_timeout_s, notice)
+    ):
+        return None
     hosts = engine.hosts if isinstance(engine.hosts, int) else None
     if not local and not (hosts and engine.gpus_per_host):  # The placement depends on the machines that will join.
         max_hosts, gpus_per_host = max(1, min(hosts or nodes, at_most)), engine.gpus_per_host or 1.0
-        choose_number_of_hosts(
+        cluster.choose_number_of_hosts(
             "auto",
             max_hosts,
             gpus_per_host,
@@ -84,7 +84,8 @@ def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, at_most: int, notice:
             capacity_timeout_s=engine.capacity_timeout_s,
             notice=notice,
         )
-    machines = _list_live_ray_machines()
+    # A given number of hosts divides all GPUs, because a host's share sets its lanes, and thus the rounding.
+    machines = cluster.list_total_resources() if local or hosts else cluster.list_free_resources()
     placement = place_hosts_on_gpus(
         machines,
         at_most,
@@ -99,7 +100,7 @@ def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, at_most: int, notice:
     return placement
 
 
-def _check_hosts_fit_on_gpus(placement: GpuPlacement, machines: list[MachineResources]) -> None:
+def _check_hosts_fit_on_gpus(placement: GpuPlacement, machines: Sequence[MachineResources]) -> None:
     if count_hosts_that_fit_gpus(machines, placement.reserved_gpus) < placement.hosts:
         gpus = sum(machine.get("GPU", 0) for machine in machines)
         raise CapacityError(
@@ -107,10 +108,3 @@ def _check_hosts_fit_on_gpus(placement: GpuPlacement, machines: list[MachineReso
             f"this machine's {gpus:g} GPUs; "
             "leave out engine.hosts and engine.gpus_per_host to start as many hosts as fit"
         )
-
-
-def _list_live_ray_machines() -> list[MachineResources]:
-    import ray
-
-    nodes: Callable[[], list[dict[str, Any]]] = ray.nodes
-    return [node["Resources"] for node in nodes() if node["Alive"]]
