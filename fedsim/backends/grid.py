@@ -241,6 +241,13 @@ class NodeGrid(FlowerGridWithFixedNodes):
             total += part
         return total
 
+    def list_host_speeds(self) -> list[float]:
+        """Return the relative speed of each host that `call_hosts` can reach now."""
+        return [1.0] * self.num_hosts
+
+    def update_hosts(self, round: int) -> None:
+        """Let hosts join or leave after a completed `round`, while no work is pending."""
+
     def replace_lost_hosts(self) -> None:
         """Replace the worker processes that have died, and drop all pending work.
 

@@ -119,14 +119,15 @@ class Host:
         settings = plan.model, data, plan.client_weights, device, plan.task, plan.seed, plan.evaluation_batch
         self._evaluator = cache(partial(Evaluator, *settings, kernel=kernel, rules=plan.work.rules))
         self.hooks = HookList(plan.client_hooks, self.trainer.create_client_setup())
+        self.nodes = {index: self.create_node(index) for index in nodes}
+
+    def create_node(self, index: int) -> Node:
+        """Return a node in its state before round 1."""
+        plan = self.plan
         kind = BufferedAsyncNode if plan.buffered else plan.node_type
-        self.nodes: dict[int, Node] = {}
-        for index in nodes:
-            store = plan.client_state.create_store(index, plan.seed, self.device, plan.memory_folder)
-            trainer = _attach_store(self.trainer, store)
-            self.nodes[index] = kind(
-                index, trainer, store, plan.faults, plan.work.timeout_s, self.hooks, self.device, self._evaluator
-            )
+        store = plan.client_state.create_store(index, plan.seed, self.device, plan.memory_folder)
+        trainer = _attach_store(self.trainer, store)
+        return kind(index, trainer, store, plan.faults, plan.work.timeout_s, self.hooks, self.device, self._evaluator)
 
     @cached_property
     def without_library(self) -> Host:

@@ -50,6 +50,19 @@ def assign_nodes_to_hosts(costs: Mapping[int, float], hosts: int) -> list[list[i
     return [sorted(nodes) for nodes in assigned]
 
 
+def split_by_speed(count: int, speeds: Sequence[float]) -> list[int]:
+    """Return how many of `count` equal pieces each host gets, so that the last one finishes as early as possible.
+
+    >>> split_by_speed(10, [1, 1, 0.5, 0.1])
+    [4, 4, 2, 0]
+    """
+    total = sum(speeds)
+    shares = [int(count * speed / total) for speed in speeds]
+    for _ in range(count - sum(shares)):
+        shares[min(range(len(speeds)), key=lambda host: (shares[host] + 1) / speeds[host])] += 1
+    return shares
+
+
 def place_longest_first(
     train_s: Sequence[float], move_s: Sequence[float], homes: Sequence[int], hosts: Sequence[int]
 ) -> list[int]:

@@ -121,6 +121,12 @@ class MultiRoundBackend(NodeGrid):
         """Call a method of some hosts, and return the results by host."""
         return self._hosts.call_hosts(method, arguments)
 
+    def list_host_speeds(self) -> list[float]:
+        return self._hosts.list_host_speeds()
+
+    def update_hosts(self, round: int) -> None:
+        self._hosts.update_hosts(round)
+
     def replace_lost_hosts(self) -> None:
         """Replace the workers that failed, and discard the results of future rounds that were computed in advance."""
         self._results = {}  # They started from a state that the rollback discards.

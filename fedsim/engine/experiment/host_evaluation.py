@@ -6,12 +6,13 @@ On CPUs, both ways give identical metrics, because they use the same batches. Th
 from __future__ import annotations
 
 from functools import cached_property
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from math import ceil, inf
 from time import perf_counter
 from typing import Any
 
 from fedsim.backends.grid import NodeGrid
+from fedsim.backends.placement import split_by_speed
 from fedsim.clients.evaluation import EvaluationChunkResults, EvaluationJob
 from fedsim.engine.experiment.components import Experiment
 from fedsim.system.process_resources import count_usable_cores
@@ -29,7 +30,7 @@ class EvaluationOnWorkers:
 
     def __init__(self, experiment: Experiment, grid: NodeGrid) -> None:
         self._experiment, self._grid = experiment, grid
-        self._hosts = [*range(grid.num_hosts)]
+        self._can_split = True
         self._shortest_s = inf
         self._saved_s = 0.0
 
@@ -39,13 +40,14 @@ class EvaluationOnWorkers:
         `background_s` is the time for which the driver could evaluate in the background, while the hosts train.
         """
         # A quadratic objective is a formula, without a model.
-        if self._experiment.task is None or not self._hosts:
+        if self._experiment.task is None or not self._grid.num_hosts:
             return False
         if self._grid.device != "cpu":
             return True
         num_batches = ceil(self._forward_passes / self._experiment.evaluator.batch_size)
-        num_hosts = min(len(self._hosts), num_batches)
-        if num_hosts == 1:
+        all_hosts = len(self._grid.list_host_speeds())
+        num_hosts = min(all_hosts, num_batches)
+        if num_hosts == 1 or not self._can_split:
             return False
         alone_s = self._shortest_s
         if alone_s == inf:
@@ -54,7 +56,7 @@ class EvaluationOnWorkers:
         call_s = CALL_S + num_hosts * (CALL_PER_HOST_S + model_bytes / SENT_BYTES_PER_S)
         shared_s = call_s + alone_s * ceil(num_batches / num_hosts) / num_batches
         # Without a core of its own, the driver would hold up one host, for which all others wait.
-        hidden_s = background_s if len(self._hosts) < count_usable_cores() else 0.0
+        hidden_s = background_s if all_hosts < count_usable_cores() else 0.0
         return shared_s < alone_s - hidden_s
 
     def record_duration(self, seconds: float) -> None:
@@ -66,19 +68,20 @@ class EvaluationOnWorkers:
     def run(self, job: EvaluationJob, count: int) -> list[Any]:
         """Run the `count` chunks of an evaluation on the hosts, and return their results in order."""
         began = perf_counter()
-        parts = self._evaluate_on(self._hosts[:count], job, count)
+        parts = self._evaluate(job, count)
         if len(parts) > 1 and not all(part.is_independent for part in parts):
             # The model carries state from one batch to the next, so one host must see all batches, now and later.
-            self._hosts = self._hosts[:1]
-            parts = self._evaluate_on(self._hosts, job, count)
+            self._can_split = False
+            parts = self._evaluate(job, count)
         self._saved_s += sum(part.seconds for part in parts) - (perf_counter() - began)
         return [result for part in parts for result in part.results]
 
-    def _evaluate_on(self, hosts: list[int], job: EvaluationJob, count: int) -> list[EvaluationChunkResults]:
-        boundaries = [count * part // max(1, len(hosts)) for part in range(len(hosts) + 1)]
-        calls = {host: (job, range(*ends)) for host, ends in zip(hosts, pairwise(boundaries), strict=True)}
+    def _evaluate(self, job: EvaluationJob, count: int) -> list[EvaluationChunkResults]:
+        shares = split_by_speed(count, self._grid.list_host_speeds()) if self._can_split else [count]
+        chunks = [range(*ends) for ends in pairwise(accumulate(shares, initial=0))]
+        calls = {host: (job, part) for host, part in enumerate(chunks) if part}
         results = self._grid.call_hosts("evaluate", calls)
-        return [results[host] for host in hosts]
+        return [results[host] for host in calls]
 
     @cached_property
     def _forward_passes(self) -> float:

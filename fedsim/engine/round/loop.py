@@ -145,6 +145,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             round = self.progress.round + 1
             self.round_timings = {}
             self.check_folder(round)
+            self.grid.update_hosts(round - 1)
             for feature in self.features:
                 feature.before_round(round)
             self.on_phase("choose", round)
