@@ -13,6 +13,7 @@ from fastapi.sse import EventSourceResponse, ServerSentEvent
 from pydantic import StringConstraints
 
 from fedsim.analysis.render.dashboard import downsample_metric_curve
+from fedsim.analysis.results.outlines import read_outlines
 from fedsim.analysis.results.participation import compute_participation_grid, summarize_client_participation
 from fedsim.analysis.results.run_grouping import find_distinguishing_settings
 from fedsim.analysis.results.run_set import RunSet
@@ -288,10 +289,11 @@ def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:
     ) -> dict[str, dict[str, Any]]:
         """Return a run's curves by metric. Downsampling keeps the extremes and the last point."""
         state.read_run(run)
-        wanted = {(run, name.replace("\0", "")): -1 for name in metric}
-        parts = queries.read_metric_curves(state.store, wanted)
         return {
-            name: downsample_metric_curve(points_of_metric, points) for (_, name), points_of_metric in parts.items()
+            name: downsample_metric_curve(curve, points)
+            for row in state.store.runs([run])
+            for name in (name.replace("\0", "") for name in metric)
+            for curve in read_outlines(state.store, [(row, name)], points).values()
         }
 
     @router.get("/runs/{run}/notices", responses=NOT_FOUND_ERROR)

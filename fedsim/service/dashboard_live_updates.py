@@ -12,6 +12,7 @@ from fastapi.sse import ServerSentEvent
 
 from fedsim.analysis.render.dashboard import downsample_metric_curve, to_json_list
 from fedsim.analysis.results.facts import ZERO_GAP
+from fedsim.analysis.results.outlines import read_means, read_outlines
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.variance import AVERAGED, WINDOW, average_recent_rounds, is_estimate
 from fedsim.metrics.declarations import select_metrics
@@ -81,9 +82,13 @@ def build_initial_run_page_data(store: Store, run: str, points: int) -> tuple[di
     of a round.
     """
     metrics = select_dashboard_metrics(store, run)
-    curves = _read_curves(store, run, metrics, {})
+    curves, phases = {}, {}
+    for row in store.runs([run]):
+        phases = read_means(store, row, PHASE_METRICS)
+        for name, metric in metrics.items():
+            for curve in read_outlines(store, [(row, name)], points, is_averaged=is_estimate(metric)).values():
+                curves[name] = curve
     last_rounds = {name: int(rounds[-1]) for name, (rounds, _) in curves.items()}
-    phases = queries.read_metric_means_over_rounds(store, run, PHASE_METRICS)
     return {
         "series": {name: downsample_metric_curve(series, points) for name, series in curves.items()},
         "phases": phases,

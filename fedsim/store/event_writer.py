@@ -14,6 +14,7 @@ from sqlalchemy import Connection, Table, bindparam, case, delete, update
 from fedsim.metrics.event_json import array_to_bytes, to_json_types
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.store import schema
+from fedsim.store.blocks import delete_blocks, update_blocks
 
 Row = tuple[Any, ...]
 """The values of a row, in the order of the columns."""
@@ -34,6 +35,7 @@ class _PendingDatabaseRows:
     progress: dict[str, tuple[int, float]] = field(default_factory=dict)
 
     def write(self, connection: Connection) -> None:
+        written = [*self.metrics]
         for table, rows in (
             (schema.metrics, self.metrics),
             (schema.blobs, self.blobs),
@@ -47,6 +49,7 @@ class _PendingDatabaseRows:
                 [{"of": run, "reached": round, "time": time} for run, (round, time) in self.progress.items()],
             )
             self.progress.clear()
+            update_blocks(connection, written)
 
 
 def write_events(connection: Connection, events: Iterable[Event]) -> None:
@@ -173,6 +176,7 @@ def _write_run_started_event(connection: Connection, event: RunStarted) -> None:
 def _delete_rolled_back_rounds(connection: Connection, event: RolledBack) -> None:
     for table in (schema.metrics, schema.blobs):
         connection.execute(delete(table).where(table.c.run == event.run, table.c.round > event.round))
+    delete_blocks(connection, event.run, event.round)
     columns = schema.notices.c
     undone = (columns.run == event.run) & (columns.round > event.round) & (columns.client >= 0)
     connection.execute(delete(schema.notices).where(undone))

@@ -121,9 +121,23 @@ def read_metric_curves(
             # Read directly from the cursor: creating SQLAlchemy's `Row` objects would take longer than the query.
             rows = connection.execute(_SERIES, parameters).cursor.fetchall()
             if rows:
-                table = np.array(rows, np.float64)  # None becomes NaN
-                series[run, metric] = (table[:, 0].astype(np.int64), table[:, 1])
+                series[run, metric] = _to_series(rows)
     return series
+
+
+def read_values_at(store: Store, run: str, metric: str, rounds: Iterable[int]) -> Series:
+    """Return a curve's points in those of the given rounds that have one."""
+    query = select(METRICS.round, METRICS.value).where(METRICS.run == run, METRICS.metric == metric)
+    rows: list[Any] = []
+    with store.read_connection() as connection:
+        for part in schema.split_parameters(sorted(rounds)):
+            rows += connection.execute(query.where(METRICS.round.in_(part)).order_by(METRICS.round)).cursor.fetchall()
+    return _to_series(rows)
+
+
+def _to_series(rows: Sequence[Any]) -> Series:
+    # None becomes NaN.
+    return np.array([row[0] for row in rows], np.int64), np.array([row[1] for row in rows], np.float64)
 
 
 def read_round_metrics(store: Store, run: str, since: int, limit: int) -> list[dict[str, Any]]:

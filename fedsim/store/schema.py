@@ -6,6 +6,7 @@ as series. A later schema version must migrate older stores; fedsim rejects a st
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from sqlalchemy import (
@@ -104,6 +105,20 @@ tags = Table(
 )
 """The tags of runs. Added to older stores when they are opened for writing."""
 
+blocks = Table(
+    "fedsim_blocks",
+    metadata,
+    Column("run", String(64), primary_key=True),
+    Column("metric", Text, primary_key=True),
+    Column("block", BigInteger, primary_key=True, autoincrement=False),
+    Column("low", Float(53), nullable=False),
+    Column("high", Float(53), nullable=False),
+    Column("total", Float(53), nullable=False),
+    Column("count", Integer, nullable=False),
+    sqlite_with_rowid=False,
+)
+"""Statistics of `metrics`; see `fedsim.store.blocks`. Added to older stores when they are opened for writing."""
+
 
 class StoreError(Exception):
     """A database cannot hold fedsim's results, because it has a newer schema or belongs to another program."""
@@ -127,7 +142,7 @@ def create_or_check_tables(connection: Connection) -> None:
         connection.execute(version.insert().values(version=VERSION))
         return
     check_schema_version(connection)
-    for table in (senders, tags):
+    for table in (senders, tags, blocks):
         if table.name not in existing:
             table.create(connection)
 
@@ -139,6 +154,11 @@ def check_schema_version(connection: Connection) -> None:
         raise StoreError(
             f"this database has schema version {number}, but this fedsim reads version {VERSION}; update fedsim"
         )
+
+
+def split_parameters(values: Sequence[Any], size: int = 450) -> Iterator[Sequence[Any]]:
+    """Split values, or pairs of them, into parts that fit into one statement in every version of SQLite."""
+    return (values[start : start + size] for start in range(0, len(values), size))
 
 
 def get_insert_statement(dialect: str, table: Table) -> Any:

@@ -60,5 +60,5 @@ def read_tags(store: Store) -> dict[str, dict[str, str]]:
 def delete_run_rows(store: Store, runs: Collection[str]) -> None:
     """Delete the given runs from the database with their metrics, notices and tags, in one transaction."""
     with store.write_transaction() as connection:
-        for table in (schema.metrics, schema.blobs, schema.notices, schema.senders, schema.tags, schema.runs):
+        for table in (table for table in schema.metadata.tables.values() if "run" in table.c):
             connection.execute(delete(table).where(table.c.run.in_(runs)))

@@ -132,7 +132,7 @@ def compute_confidence_band(
     else:
         half_width = np.sqrt(squares / degrees_of_freedom)
         if kind == "ci":
-            quantiles = np.array([compute_t_critical_value(int(n), level) for n in count])
+            quantiles = np.array([compute_t_critical_value(n, level) for n in range(len(series) + 1)])[count]
             half_width = quantiles * np.sqrt(squares / degrees_of_freedom / count)
         low, high = mean - half_width, mean + half_width
     has_band = (count > 1) & (kind != "none")

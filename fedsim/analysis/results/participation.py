@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from sqlalchemy import func, select
+from sqlalchemy import BigInteger, Select, cast, func, select
 
 from fedsim.analysis.frames import find_database_with_all_metrics, open_database_for_reading, read_rounds_csv
 from fedsim.analysis.run_result import RunResult
@@ -43,12 +43,21 @@ def read_participants(store: Store, run: str, num_clients: int, first: int, last
     """Read from the results database which clients took part in the rounds `first` to `last` of a run."""
     blobs = schema.blobs.c
     within = (blobs.run == run) & (blobs.name == PARTICIPANTS_VECTOR) & (blobs.round >= first) & (blobs.round <= last)
-    sizes = select(func.count(), func.coalesce(func.sum(func.length(blobs.data)), 0), func.min(blobs.round))
+    sizes = select(func.count(), func.coalesce(func.sum(func.length(blobs.data)), 0)).where(within)
     query = select(blobs.round, blobs.dtype, blobs.data).where(within)
     with store.read_connection() as connection:
-        count, size, begin = connection.execute(sizes.where(within)).one()
-        stride = max(1, -(-int(size) // MAX_QUERY_BYTES), -(-int(count) // MAX_QUERY_ROUNDS))
-        if stride > 1:
+        begin = connection.execute(select(func.min(blobs.round)).where(within)).scalar() or 0
+        end = connection.execute(select(func.max(blobs.round)).where(within)).scalar() or 0
+        # If a long run has every round of a sample, that sample stands for it, which saves two scans.
+        stride = -(-(end + 1 - begin) // MAX_QUERY_ROUNDS)
+        sampled = blobs.round.in_(_select_range(begin, end, stride))
+        count, size = connection.execute(sizes.where(sampled)).one() if stride > 1 else (0, 0)
+        if count == len(range(begin, end + 1, stride)):
+            stride = max(stride, -(-int(size) * stride // MAX_QUERY_BYTES))
+            query = query.where(blobs.round.in_(_select_range(begin, end, stride)))
+        else:
+            count, size = connection.execute(sizes).one()
+            stride = max(1, -(-int(size) // MAX_QUERY_BYTES), -(-int(count) // MAX_QUERY_ROUNDS))
             query = query.where((blobs.round - begin) % stride == 0)
         rows = connection.execute(query.order_by(blobs.round)).cursor.fetchall()
     cohorts = [np.frombuffer(data, dtype).astype(np.int64) for _, dtype, data in rows]
@@ -57,6 +66,11 @@ def read_participants(store: Store, run: str, num_clients: int, first: int, last
     clients = np.concatenate([np.zeros(0, np.int64), *cohorts])
     is_valid = (clients >= 0) & (clients < num_clients)
     return ParticipationRecord(rounds, stride, round_indices[is_valid], clients[is_valid])
+
+
+def _select_range(first: int, last: int, step: int) -> Select[Any]:
+    rounds = select(cast(first, BigInteger).label("round")).cte(recursive=True)
+    return select(rounds.union_all(select(rounds.c.round + step).where(rounds.c.round + step <= last)))
 
 
 def compute_participation_grid(
