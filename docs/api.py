@@ -136,7 +136,8 @@ def _format_methods(cls: type) -> str:
     """List the public methods and properties that a class itself defines, each with its summary."""
     lines = []
     old_names = {key.removeprefix(f"{cls.__name__}.") for key in RENAMED.get(cls.__module__, {}) if "." in key}
-    for name, value in vars(cls).items():
+    inherited = vars(cls.__base__) if cls is Comparison else {}
+    for name, value in {**inherited, **vars(cls)}.items():
         method = value.__func__ if isinstance(value, classmethod | staticmethod) else value
         if name.startswith("_") or not isinstance(method, FunctionType | property | cached_property):
             continue

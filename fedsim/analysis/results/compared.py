@@ -1,17 +1,48 @@
-"""The parts of a comparison: its runs, metrics, target and summaries."""
+"""The statistics of a comparison, paired over seeds.
+
+For each seed, all strategies share the data, the initial parameters and the participation schedule (common random
+numbers). Differences within a seed are therefore due to the strategies alone. A run that fails or diverges is listed
+and excluded from the means.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from math import nan
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
+from math import floor, log10, nan
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
+import numpy as np
+
+from fedsim.analysis.results.confidence_bands import ConfidenceBand
+from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.methods import Method, assign_styles
 from fedsim.analysis.results.paired_statistics import (
+    CONFIDENCE_LEVEL,
     ConfidenceInterval,
+    Paired,
     PairedDifference,
+    RoundsToTarget,
+    compute_extra_rounds_to_target,
+    compute_median_rounds_to_target,
+    log_rank_p_value,
+    rounds_to_target,
 )
-from fedsim.analysis.run_result import RunResult
+from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.results.run_sources import describe_run, read_scenario_text
+from fedsim.analysis.results.x_axis import MetricSeries
+from fedsim.analysis.run_result import NOT_RUN, RunResult
+from fedsim.analysis.tuning import GridSearchResults, describe_preparation
+from fedsim.metrics.declarations import is_shown
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, MetricDirection, Reduction
-from fedsim.metrics.registry import get_display_name, get_metric_or_placeholder
+from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_or_placeholder, higher_is_better
+from fedsim.store.database import RunRow
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 
 @dataclass(frozen=True)
@@ -72,3 +103,311 @@ class StrategyMetricSummary:
     interval: ConfidenceInterval
     difference: PairedDifference | None = None
     p_holm: float = nan
+
+
+@dataclass(frozen=True)
+class ComparisonStatistics:
+    """The numbers that the views read. The public `Comparison` describes the fields, and can show itself."""
+
+    name: str
+    folder: Path
+    strategies: Mapping[str, Any]
+    baseline: str
+    seeds: tuple[int, ...]
+    entries: tuple[ComparedRun, ...]
+    requested_target: TargetMetricValue | None = None
+    last: int = 1
+    difference_notes: Mapping[str, str] = field(default_factory=dict)
+    extra_metrics: tuple[str, ...] = ()
+    tuning: GridSearchResults | None = None
+    paper_names: Mapping[str, str] = field(default_factory=dict)
+    styles: Mapping[str, int] = field(default_factory=dict)
+    simultaneous: bool = field(default=False, kw_only=True)
+
+    @property
+    def difference_level(self) -> float:
+        """The confidence of each difference's interval."""
+        count = max(1, len(self.labels) - 1) if self.simultaneous else 1
+        return 1 - (1 - CONFIDENCE_LEVEL) / count
+
+    @property
+    def labels(self) -> list[str]:
+        """The labels of the compared strategies, such as `fedstale:beta=0.3`, in the order given."""
+        return list(self.strategies)
+
+    @property
+    def failed(self) -> list[ComparedRun]:
+        """The runs of the strategy comparison that failed or diverged."""
+        return [entry for entry in self.entries if entry.outcome.exit_code]
+
+    @property
+    def rerun_reasons(self) -> tuple[str, ...]:
+        """The reasons why the comparison retrained runs already in its output folder, such as a changed input file."""
+        return tuple(dict.fromkeys(entry.outcome.rerun_reason for entry in self.entries if entry.outcome.rerun_reason))
+
+    @property
+    def exit_code(self) -> int:
+        """The process exit code for a strategy comparison: 0 if all runs succeeded, otherwise their highest code."""
+        return max((entry.outcome.exit_code for entry in self.entries), default=0)
+
+    _stored_metric_curves: ClassVar[Mapping[tuple[str, str], Mapping[int, MetricSeries]]] = {}
+    """The curves in a comparison that an earlier release pickled, by (metric, label) and seed."""
+
+    @cached_property
+    def _results(self) -> Results:
+        runs = RunSet(None, [_describe_compared_run(entry) for entry in self.entries])
+        by_entry = {(entry.label, entry.seed): run for entry, run in zip(self.entries, runs.runs, strict=True)}
+        for (metric, label), curves in self._stored_metric_curves.items():
+            runs.add_curves({(by_entry[label, seed].row.run, metric): curve for seed, curve in curves.items()})
+        for entry, run in zip(self.entries, runs.runs, strict=True):
+            for metric, (rounds, values) in (entry.outcome.curves or {}).items():
+                runs.add_curves({(run.row.run, metric): (np.array(rounds, np.int64), np.array(values, np.float64))})
+        groups = {label: [run for (own, _), run in by_entry.items() if own == label] for label in self.labels}
+        return Results(runs, groups, self.baseline, self.last, described=self._describe_methods())
+
+    def _describe_methods(self) -> dict[str, Method]:
+        names = {label: self.paper_names.get(label, label) for label in self.labels}
+        styles, methods = assign_styles(names.values(), self.styles), {}
+        begun = {entry.label for entry in self.entries if entry.outcome.status != NOT_RUN}
+        for label, name in names.items():
+            preparation = describe_preparation(label, self.strategies[label], self.tuning)
+            known = preparation if label in begun or preparation.trials else None
+            methods[label] = Method(name, styles[name], known, self.difference_notes.get(label, ""))
+        return methods
+
+    def _pair(self, read: Callable[[str], list[float]]) -> Paired:
+        """Pair the values that `read` returns for each label, one per seed."""
+        values = {label: dict(enumerate(read(label))) for label in self.labels}
+        return Paired(values, self.baseline, level=self.difference_level)
+
+    def series(self, metric: str, label: str) -> list[tuple[Any, Any]]:
+        """Return one strategy's curves of a metric, as a (rounds, values) pair for each seed.
+
+        Failed runs are left out, unless all runs of the strategy failed. An unknown label has no curves.
+        """
+        if label not in self._results.drawn:
+            return []
+        curves = self._results.read_curves(metric, label, drawn=True)
+        return [curves[seed] for seed in self.seeds if seed in curves]
+
+    @cached_property
+    def runs_missing_from_database(self) -> list[ComparedRun]:
+        """The runs that are missing from the results database.
+
+        Their metrics are read from rounds.csv, which lacks round 0 and the estimates of bias and variance.
+        """
+        curves = self._results.runs.read_curves(MAIN_METRICS)
+        with_round_zero = {run for (run, _), (rounds, _) in curves.items() if rounds[0] == 0}
+        trained = (entry for entry in self.entries if entry.outcome.summary.get("rounds"))
+        return [entry for entry in trained if entry.outcome.summary.get("run") not in with_round_zero]
+
+    @cached_property
+    def measures(self) -> list[ComparisonMetric]:
+        """The metrics on which the strategies are compared, such as test accuracy.
+
+        Each entry also says whether a run is scored by the metric's final value or by its mean over all rounds.
+        """
+        measures = []
+        for metric in self._results.list_table_metrics(self.extra_metrics):
+            declaration = self._results.define(metric, self.extra_metrics)
+            name = metric.removesuffix(".this") if is_shown(declaration, "table") else metric
+            picklable = replace(declaration, of=None)
+            measures.append(ComparisonMetric(name, metric, declaration.over_rounds == "mean", picklable))
+        return measures
+
+    def values(self, measure: ComparisonMetric, label: str) -> list[float]:
+        """Return a strategy's final or mean value of a metric for each seed. The value is NaN if the run failed."""
+        by_seed = self._results.read_values(measure.metric, label, measure.reduction)
+        return [by_seed.get(seed, nan) for seed in self.seeds]
+
+    def get_metric_values_at_round(self, metric: str, label: str, at: int | Literal["best"]) -> list[float]:
+        """Return a strategy's value of a metric in one round, or its best value in any round, for each seed.
+
+        The value is NaN for a run that failed or was not evaluated in that round.
+        """
+        by_seed = dict.fromkeys(self.seeds, nan)
+        for seed, (rounds, values) in self._results.read_curves(metric, label).items():
+            selected = values[(rounds > 0 if at == "best" else rounds == at) & np.isfinite(values)]
+            if len(selected):
+                by_seed[seed] = float(selected.max() if at == "best" and higher_is_better(metric) else selected.min())
+        return list(by_seed.values())
+
+    def count_evaluations_in_final_mean(self, measure: ComparisonMetric) -> int:
+        """Return the number of evaluations at the end of a run that are averaged to give a metric's final value.
+
+        The user sets this number with the option `last`. The result is smaller if a run has fewer evaluations.
+        """
+        curves = (curve for label in self.labels for curve in self._results.read_curves(measure.metric, label).values())
+        return min([self.last, *(int((rounds > 0).sum()) for rounds, _ in curves)])
+
+    @cached_property
+    def summaries(self) -> dict[str, dict[str, StrategyMetricSummary]]:
+        """The statistics of a comparison, for each metric and strategy.
+
+        They are the mean over seeds, its confidence interval, the difference to the baseline strategy, and a p-value
+        that is adjusted for multiple tests by Holm's method.
+        """
+        by_measure = {}
+        for measure in self.measures:
+            paired = self._pair(partial(self.values, measure))
+            by_measure[measure.name] = {
+                label: StrategyMetricSummary(interval, paired.differences.get(label), paired.p_holm.get(label, nan))
+                for label, interval in paired.intervals.items()
+            }
+        return by_measure
+
+    @cached_property
+    def target(self) -> TargetMetricValue | None:
+        """The metric value, such as 90% accuracy, for which the comparison reports the rounds needed to reach it.
+
+        This is the user's target if there is one, and otherwise it is chosen automatically. The automatic target lies
+        95% of the way from the metric's initial value to the best strategy's final value, averaged over seeds. If a run
+        already meets that target before training, the next metric is tried. The result is None if no metric gives a
+        usable target.
+        """
+        if self.requested_target is not None:
+            return self.requested_target
+        for measure in self.measures:
+            if measure.reduction != "final" or measure.better_direction is None:
+                continue
+            final_means = [summary.interval.mean for summary in self.summaries[measure.name].values()]
+            final_means = [value for value in final_means if np.isfinite(value)]
+            curves = [curve for label in self.labels for curve in self.series(measure.metric, label)]
+            first = [values[0] for rounds, values in curves if rounds[0] == 0 or not self.runs_missing_from_database]
+            if final_means and first and np.isfinite(first).all():
+                higher, start = measure.better_direction == "higher", float(np.mean(first))
+                improvement = (max(final_means) if higher else min(final_means)) - start
+                level = start + 0.95 * improvement
+                if improvement and (level > max(first) if higher else level < min(first)):
+                    return TargetMetricValue(
+                        measure.metric, round(level, 3 - floor(log10(abs(improvement)))), chosen=True
+                    )
+        return None
+
+    @cached_property
+    def rounds_to_target(self) -> dict[str, list[RoundsToTarget]]:
+        """For each strategy and seed, the first round in which the metric reached the target value.
+
+        A run that never reached the target is marked as `censored` at its last round. If such a run failed or stopped
+        early, the last round in which any compared run was evaluated is used instead.
+        """
+        if self.target is None:
+            return {}
+        higher, metric = higher_is_better(self.target.metric), self.target.metric
+        curves = {
+            label: {run.seed: curve for run in runs if (curve := self._results.read_curve(run, metric))}
+            for label, runs in self._results.groups.items()
+        }
+        horizon = max((int(rounds[-1]) for runs in curves.values() for rounds, _ in runs.values()), default=0)
+        ended_early = {
+            (e.label, e.seed) for e in self.entries if e.outcome.exit_code or e.outcome.summary.get("gave_up")
+        }
+        by_label: dict[str, list[RoundsToTarget]] = {}
+        for label in self.labels:
+            series: Mapping[int, tuple[Any, Any]] = curves[label]
+            for seed in self.seeds:
+                first_round = rounds_to_target(*series.get(seed, ((), ())), self.target.value, higher_is_better=higher)
+                is_cut_short = first_round.censored and ((label, seed) in ended_early or seed not in series)
+                by_label.setdefault(label, []).append(
+                    RoundsToTarget(horizon, censored=True) if is_cut_short else first_round
+                )
+        return by_label
+
+    def compute_extra_rounds_to_target(self, label: str) -> PairedDifference:
+        """Return how many more rounds than the baseline a strategy needs to reach the target value, paired by seed.
+
+        The result is NaN if a run missed the target.
+        """
+        rounds = self.rounds_to_target
+        return compute_extra_rounds_to_target(rounds[label], rounds[self.baseline], level=self.difference_level)
+
+    def compute_log_rank_p_value(self, label: str) -> float:
+        """Return the p-value of the log-rank test that a strategy and the baseline reach the target equally soon."""
+        if not (self._is_target_measured(label) and self._is_target_measured(self.baseline)):
+            return nan
+        return log_rank_p_value(self.rounds_to_target[label], self.rounds_to_target[self.baseline])
+
+    def _is_target_measured(self, label: str) -> bool:
+        return self.target is not None and self._results.is_measured(self.target.metric, label)
+
+    @cached_property
+    def table(self) -> pd.DataFrame:
+        """A DataFrame with one row per strategy: each metric's mean, interval and paired difference to the baseline."""
+        import pandas as pd
+
+        rows = []
+        for label in self.labels:
+            failed = sum(entry.label == label for entry in self.failed)
+            row: dict[str, Any] = {"strategy": label, "seeds": len(self.seeds), "failed": failed}
+            for measure in self.measures:
+                summary = self.summaries[measure.name][label]
+                row |= _split_interval(measure.name, summary.interval) | {
+                    f"{measure.name}_seeds": summary.interval.count
+                }
+                if summary.difference is not None:
+                    row |= _split_interval(f"{measure.name}_difference", summary.difference)
+                    row[f"{measure.name}_p"] = summary.difference.p_value
+                    row[f"{measure.name}_p_holm"] = summary.p_holm
+            if self.target is not None:
+                median = compute_median_rounds_to_target(self.rounds_to_target[label])
+                row["rounds_to_target"] = median.round if self._is_target_measured(label) else nan
+                row["rounds_to_target_censored"] = median.censored
+                row["reached"] = sum(not run.censored for run in self.rounds_to_target[label])
+                if label != self.baseline:
+                    row |= _split_interval("rounds_to_target_difference", self.compute_extra_rounds_to_target(label))
+                    row["rounds_to_target_p_logrank"] = self.compute_log_rank_p_value(label)
+            rows.append(row)
+        frame = pd.DataFrame(rows).set_index("strategy")
+        columns = sorted(map(str, frame.columns), key=self._comes_last)
+        return frame[columns]
+
+    def _comes_last(self, column: str) -> int:
+        """Return a sort key that puts epsilon and then the sampling variance last, where they move no other column."""
+        for position, metric in ((1, "dp_epsilon_mean"), (1, "dp_epsilon"), (2, SAMPLING_VARIANCE)):
+            if column.startswith(metric):
+                is_moved = metric != SAMPLING_VARIANCE or self._results.describe_averaging(metric)
+                return position if is_moved and metric not in self.extra_metrics else 0
+        return 0
+
+    def curves(self, metric: str, max_points: int = 100, band: str = "ci") -> dict[str, ConfidenceBand]:
+        """Return each strategy's curve of `metric` as a mean over seeds with a confidence band.
+
+        A curve has at most `max_points` points. `band` is `ci`, `sd`, `range` or `none`. The bands are clipped
+        to the range of the metric.
+        """
+        return self._results.compute_bands(metric, band, max_points)
+
+    def format_strategy_label(self, label: str) -> str:
+        """Return a strategy's label for result tables.
+
+        A note such as "[different data]" is added if the strategy ran under other conditions than the other strategies.
+        """
+        return f"{label} [{self.difference_notes[label]}]" if label in self.difference_notes else label
+
+    @property
+    def _budget_metric(self) -> str:
+        scores = (m.metric for m in self.measures if m.better_direction and not m.is_mean_over_rounds)
+        return next(scores, "") if self.requested_target is None else self.requested_target.metric
+
+    if TYPE_CHECKING:  # Names of release 0.2.
+        anew = rerun_reasons
+        lost = runs_missing_from_database
+        averaged = count_evaluations_in_final_mean
+        shown = format_strategy_label
+        reached_p = compute_log_rank_p_value
+        also: tuple[str, ...] = extra_metrics
+        asked: TargetMetricValue | None = requested_target
+        reached = rounds_to_target
+        marks: Mapping[str, str] = difference_notes
+        saved = compute_extra_rounds_to_target
+
+
+def _describe_compared_run(entry: ComparedRun) -> RunRow:
+    outcome = entry.outcome
+    summary = {"run": f"{entry.label}, seed {entry.seed}", **outcome.summary}
+    row = describe_run(outcome.folder, summary, read_scenario_text(outcome.folder))
+    return replace(row, seed=entry.seed, status="failed" if outcome.exit_code else "completed")
+
+
+def _split_interval(name: str, interval: ConfidenceInterval) -> dict[str, float]:
+    return {name: interval.mean, f"{name}_low": interval.low, f"{name}_high": interval.high}

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from math import nan
 from operator import itemgetter
 
 from fedsim.analysis.cards.records import RunRecord
-from fedsim.analysis.comparison import Comparison
+from fedsim.analysis.results.compared import ComparisonStatistics
 from fedsim.analysis.results.digits import format_number
 from fedsim.analysis.results.facts import list_caveats
 from fedsim.analysis.results.paired_statistics import (
@@ -37,7 +37,7 @@ _HEADERS = {
 }
 
 
-def read_values(comparison: Comparison, metric: str, label: str, at: RoundSelector = None) -> list[float]:
+def read_values(comparison: ComparisonStatistics, metric: str, label: str, at: RoundSelector = None) -> list[float]:
     """Return an entry's value for each seed, or NaN where it has none."""
     if metric == ROUNDS_TO_TARGET:
         return [nan if run.censored else run.round for run in comparison.rounds_to_target[label]]
@@ -47,14 +47,18 @@ def read_values(comparison: Comparison, metric: str, label: str, at: RoundSelect
     return [nan] * len(comparison.seeds) if measure is None else comparison.values(measure, label)
 
 
-def read_rounds_to_target(comparison: Comparison, label: str, other: str | None = None) -> list[RoundsToTarget]:
+def read_rounds_to_target(
+    comparison: ComparisonStatistics, label: str, other: str | None = None
+) -> list[RoundsToTarget]:
     """Return an entry's rounds to the target, for the seeds that it and `other` have run."""
     absent = {run.seed for run in comparison.entries if run.label in (label, other) and run.outcome.status == NOT_RUN}
     by_seed = zip(comparison.seeds, comparison.rounds_to_target[label], strict=True)
     return [rounds for seed, rounds in by_seed if seed not in absent]
 
 
-def build_summary_table(card: Card, setting: str, comparison: Comparison, records: Sequence[RunRecord]) -> Table:
+def build_summary_table(
+    card: Card, setting: str, comparison: ComparisonStatistics, records: Sequence[RunRecord]
+) -> Table:
     """Return the table of one setting, whose title names the winner if there is one."""
     main, *others = card.shown_columns
     at = None if card.columns else card.claims[0].at
@@ -72,7 +76,7 @@ def build_summary_table(card: Card, setting: str, comparison: Comparison, record
     return add_columns(replace(table, header=("", first, table.header[2]), notes=notes), columns)
 
 
-def build_difference_tables(card: Card, comparisons: dict[str, Comparison]) -> Iterator[Table]:
+def build_difference_tables(card: Card, comparisons: Mapping[str, ComparisonStatistics]) -> Iterator[Table]:
     """Yield the paired differences of the columns for which the main table has only a mean and its interval."""
     first = next(iter(comparisons.values()))
     names = _name_rows(card, first)
@@ -95,11 +99,11 @@ def name_level(card: Card) -> str:
     return "[95 %, simultaneous]" if card.intervals == "simultaneous" else "[95 %]"
 
 
-def _pair(comparison: Comparison, metric: str, at: RoundSelector = None) -> Paired:
+def _pair(comparison: ComparisonStatistics, metric: str, at: RoundSelector = None) -> Paired:
     return comparison._pair(partial(read_values, comparison, metric, at=at))
 
 
-def _name_rows(card: Card, comparison: Comparison) -> dict[str, str]:
+def _name_rows(card: Card, comparison: ComparisonStatistics) -> dict[str, str]:
     return {label: m.name + " (oracle)" * (label in card.oracles) for label, m in comparison._results.methods.items()}
 
 
@@ -109,7 +113,7 @@ def _name_column(card: Card, column: str) -> str:
     return _HEADERS.get(column) or get_display_name(column)
 
 
-def _format_cell(comparison: Comparison, column: str, label: str, records: Sequence[RunRecord]) -> str:
+def _format_cell(comparison: ComparisonStatistics, column: str, label: str, records: Sequence[RunRecord]) -> str:
     records = [record for record in records if record.entry == label]
     if column == ROUNDS_TO_TARGET:
         rounds = read_rounds_to_target(comparison, label)
@@ -123,13 +127,13 @@ def _format_cell(comparison: Comparison, column: str, label: str, records: Seque
     return format_number(interval.mean, ".2g") if column.startswith("probe_") else format_mean_with_interval(interval)
 
 
-def _count_runs(comparison: Comparison, label: str) -> str:
+def _count_runs(comparison: ComparisonStatistics, label: str) -> str:
     statuses = (run.outcome.status for run in comparison.entries if run.label == label)
     counts = Counter("" if status in SUCCESS_STATUSES else f" {status}" for status in statuses)
     return " + ".join(f"{count}{status}" for status, count in sorted(counts.items()))
 
 
-def _name_winner(card: Card, comparison: Comparison, paired: Paired) -> str:
+def _name_winner(card: Card, comparison: ComparisonStatistics, paired: Paired) -> str:
     """Name the entry that finished every seed, and whose paired interval beats each rival that has a value."""
     if any(run.outcome.status == NOT_RUN for run in comparison.entries):
         return "incomplete"

@@ -39,8 +39,7 @@ from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET
 if TYPE_CHECKING:
     import pandas as pd
 
-    from fedsim.analysis.results.compared import ComparisonMetric
-    from fedsim.analysis.views.compared import Compared
+    from fedsim.analysis.results.compared import ComparisonMetric, ComparisonStatistics
 
 _PAIRING = (
     "Mean over seeds with 95% confidence interval. Runs with the same seed share their data and client availability, "
@@ -51,7 +50,7 @@ _SIDES = {"above": "▲ above", "below": "▼ below", "": ""}
 _ARROWS = {"higher": " ↑", "lower": " ↓", None: ""}
 
 
-def build_answer(comparison: Compared) -> Table:
+def build_answer(comparison: ComparisonStatistics) -> Table:
     """Return the one table that answers a comparison, with its caveats. `facts.py` has the further columns."""
     results, count = comparison._results, len(comparison.seeds)
     # The score is the first metric that the most methods have.
@@ -75,32 +74,32 @@ def build_answer(comparison: Compared) -> Table:
     return replace(table, title=f"Result of {count} seed{'s' * (count > 1)}: {table.title}", notes=notes)
 
 
-def build_details(comparison: Compared) -> list[Table]:
+def build_details(comparison: ComparisonStatistics) -> list[Table]:
     """Return all tables besides the answer."""
     others = build_choices_table({"": comparison._results}), build_failed_or_empty_runs_table(comparison)
     return [*build_comparison_tables(comparison), *filter(None, others)]
 
 
-def build_comparison_tables(comparison: Compared) -> list[Table]:
+def build_comparison_tables(comparison: ComparisonStatistics) -> list[Table]:
     """Return the tables of a fixed grid's trials, of each metric, and of the rounds to the target."""
     tuning = comparison.tuning
     trials = [build_trials_table(tuning, comparison._results)] if tuning and tuning.budget is None else []
     return [*trials, *(table for _, table in list_measured_tables(comparison))]
 
 
-def list_measured_tables(comparison: Compared) -> Iterator[tuple[str, Table]]:
+def list_measured_tables(comparison: ComparisonStatistics) -> Iterator[tuple[str, Table]]:
     """Yield the tables of results, each after the name of its metric."""
     for measure in sorted(comparison.measures, key=lambda measure: measure.metric in RANKED_ON_REQUEST):
         yield measure.name, _build_metric_table(comparison, measure, ["difference", "p", "p (Holm)"])
     yield from (("", table) for table in build_client_tables(comparison._results))
     if (target := comparison.target) is not None:
         yield ROUNDS_TO_TARGET, _build_rounds_to_target_table(comparison)
-    for curves in comparison.curves_by_time_and_updates[:1]:
-        level = target.value if target is not None and target.metric == curves.metric else None
-        yield from ((curves.metric, table) for table in list_budget_tables(comparison._results, curves.metric, level))
+    metric = comparison._budget_metric
+    level = target.value if target is not None and target.metric == metric else None
+    yield from ((metric, table) for table in list_budget_tables(comparison._results, metric, level))
 
 
-def _build_metric_table(comparison: Compared, measure: ComparisonMetric, tests: Sequence[str]) -> Table:
+def _build_metric_table(comparison: ComparisonStatistics, measure: ComparisonMetric, tests: Sequence[str]) -> Table:
     period = build_final_values_caption(comparison.last, comparison.count_evaluations_in_final_mean(measure))
     paired, seeds = comparison._pair(partial(comparison.values, measure)), len(comparison.seeds)
     shown = [*tests, *["seeds"] * any(mean.count < seeds for mean in paired.intervals.values())]
@@ -131,7 +130,7 @@ def build_metric_table(
     return replace(table, notes=list_caveats({"": results}, metric))
 
 
-def _build_rounds_to_target_table(comparison: Compared) -> Table:
+def _build_rounds_to_target_table(comparison: ComparisonStatistics) -> Table:
     assert comparison.target is not None, "the comparison has no target"
     target, names, rows = comparison.target, comparison._results.titles, []
     sign = "at least" if higher_is_better(target.metric) else "at most"
@@ -161,7 +160,7 @@ def _build_rounds_to_target_table(comparison: Compared) -> Table:
     return Table(title, header, tuple(rows))
 
 
-def build_failed_or_empty_runs_table(comparison: Compared) -> Table | None:
+def build_failed_or_empty_runs_table(comparison: ComparisonStatistics) -> Table | None:
     """Return a table of the runs that failed, stopped learning or are missing from the database, or None."""
     rows = [(e.label, str(e.seed), f"{e.outcome.status}: {e.outcome.error}") for e in comparison.failed]
     empty = ((e, e.outcome.summary.get("empty") or e.outcome.summary.get("unchanged")) for e in comparison.entries)
@@ -172,7 +171,7 @@ def build_failed_or_empty_runs_table(comparison: Compared) -> Table | None:
     return Table("Runs with problems", ("", "seed", ""), named) if rows else None
 
 
-def build_paper_table(comparison: Compared) -> Table:
+def build_paper_table(comparison: ComparisonStatistics) -> Table:
     """Return a table with one row per method and one column per metric."""
     results, count = comparison._results, len(comparison.seeds)
     columns: list[tuple[str, str, Sequence[str | CellText]]] = [("", "strategy", [*results.titles.values()])]
@@ -203,7 +202,7 @@ def build_paper_table(comparison: Compared) -> Table:
     return Table(title, header, tuple(zip(*body, strict=True)), notes, appendix=build_choices_table({"": results}))
 
 
-def build_paper_frame(comparison: Compared) -> pd.DataFrame:
+def build_paper_frame(comparison: ComparisonStatistics) -> pd.DataFrame:
     """Return the paper's table by label, with unrounded means, intervals and a flag for the best."""
     frame, names = comparison.table.copy(), ["seeds"]
     for measure in comparison.measures:
@@ -216,7 +215,7 @@ def build_paper_frame(comparison: Compared) -> pd.DataFrame:
     return frame[names].reset_index()
 
 
-def find_significantly_best_strategy(comparison: Compared, measure: ComparisonMetric) -> str | None:
+def find_significantly_best_strategy(comparison: ComparisonStatistics, measure: ComparisonMetric) -> str | None:
     """Return the strategy that is significantly better than all others by the paired t-test, or None.
 
     Strategies without a finished run are ignored. The result is None if neither high nor low values are better,
@@ -230,7 +229,7 @@ def find_significantly_best_strategy(comparison: Compared, measure: ComparisonMe
     return replace(paired, level=CONFIDENCE_LEVEL).find_winner(measure.better_direction)
 
 
-def _format_rounds_to_target(comparison: Compared) -> Iterator[CellText]:
+def _format_rounds_to_target(comparison: ComparisonStatistics) -> Iterator[CellText]:
     """Yield each method's median rounds to the target, with a note if only some of the seeds reached it."""
     for label, runs in comparison.rounds_to_target.items():
         reached = sum(not run.censored for run in runs)
@@ -239,7 +238,7 @@ def _format_rounds_to_target(comparison: Compared) -> Iterator[CellText]:
         yield median if comparison._is_target_measured(label) else CellText(note=NOT_MEASURED)
 
 
-def build_comparison_panels(comparison: Compared) -> list[Chart]:
+def build_comparison_panels(comparison: ComparisonStatistics, budgets: list[TrainingBudgetCurves]) -> list[Chart]:
     """Return the charts by label: accuracy, loss, paired differences, variance and client scores."""
     results, labels, target = comparison._results, comparison.labels, comparison.target
     measures = {m.name: m for m in comparison.measures if any(results.is_measured(m.metric, label) for label in labels)}
@@ -258,7 +257,7 @@ def build_comparison_panels(comparison: Compared) -> list[Chart]:
     if main is not None:
         plots += filter(None, [plot_against_bytes_sent(plots[0], results)])
     paired = None if main is None else comparison._pair(partial(comparison.values, main))
-    return arrange_panels(results, plots, paired, comparison.curves_by_time_and_updates, band)
+    return arrange_panels(results, plots, paired, budgets, band)
 
 
 def plot_metric(results: Results, metric: str, curves: Mapping[str, ConfidenceBand]) -> MetricSubplot:
