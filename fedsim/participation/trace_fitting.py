@@ -218,32 +218,3 @@ def fit_process_to_trace(kind: str, available: AvailabilityMatrix) -> FittedPart
     if kind not in FIT_FUNCTIONS:
         raise ScenarioError(f"--kind: must be one of {', '.join(FIT_FUNCTIONS)}, got {kind!r}")
     return FIT_FUNCTIONS[kind](available)
-
-
-def save_fit_plot(
-    path: Path, title: str, available: AvailabilityMatrix, fitted: FittedParticipationProcess, seed: int = 0
-) -> None:
-    """Save a figure that compares an availability trace with a sample of the process that was fitted to it."""
-    from io import BytesIO
-
-    from matplotlib.backends.backend_agg import FigureCanvasAgg
-    from matplotlib.figure import Figure
-
-    from fedsim.participation.schedules.plots import BLUE, ORANGE
-    from fedsim.system.files import atomic_write
-
-    rounds, clients = available.shape
-    sample = sample_availability(fitted.config.process(EnvironmentInfo(seed, clients)), rounds)
-    figure = Figure(figsize=(12, 6.5), layout="constrained")
-    FigureCanvasAgg(figure)
-    figure.suptitle(title, parse_math=False)
-    axes = figure.subplot_mosaic([["trace", "fit"], ["sizes", "sizes"]])
-    for name, shown, color in (("trace", available, BLUE), ("fit", sample, ORANGE)):
-        axes[name].imshow(shown.T, aspect="auto", interpolation="nearest", cmap="Greys", vmin=0, vmax=1.4)
-        axes[name].set(title=name, xlabel="round", ylabel="client")
-        axes["sizes"].plot(np.arange(1, rounds + 1), shown.sum(axis=1), color=color, label=name, linewidth=1)
-    axes["sizes"].set(xlabel="round", ylabel="clients present")
-    axes["sizes"].legend(frameon=False)
-    buffer = BytesIO()
-    figure.savefig(buffer, format="png", dpi=120)
-    atomic_write(path, buffer.getvalue())

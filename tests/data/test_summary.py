@@ -7,13 +7,18 @@ from typing import Any
 import numpy as np
 import pytest
 
+from fedsim.analysis.render.figures import render_panels_png
+from fedsim.analysis.views.partition import chart_partition
 from fedsim.data.digits import Digits
-from fedsim.data.partition_plot import _space_out_legend_labels, plot_partition
 from fedsim.data.partition_summary import PartitionSummary, summarize_labels
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.synthetic import Synthetic
 
 PNG = b"\x89PNG\r\n\x1a\n"
+
+
+def plot_partition(summary: Any, title: str, subtitle: str) -> bytes:
+    return render_panels_png(title, chart_partition(summary, subtitle), columns=1, width=10)
 
 
 def summary_of(labels: list[list[int]]) -> PartitionSummary:
@@ -69,8 +74,9 @@ def test_any_name_may_be_the_title(title: str) -> None:
     assert plot_partition(summary_of([[4, 0], [1, 1]]), title, "what").startswith(PNG)
 
 
-def test_names_in_the_legend_keep_their_distance_and_stay_inside() -> None:
-    heights = _space_out_legend_labels(np.array([0.1, 0.11, 0.5, 0.97, 0.98]), 0.05)
-    assert np.diff(heights).min() >= 0.05 - 1e-12
-    assert heights[-1] <= 0.985
-    assert heights[2] == 0.5
+def test_labels_are_stacked_for_each_client_and_for_all():
+    sizes, labels = chart_partition(summary_of([[1, 3], [6, 0]]), "")
+    assert [*labels.x.ticks.values()] == ["1", "0", "all"]
+    assert sizes.marks[0].height == [6, 4]
+    assert labels.marks[1].bottom == pytest.approx([1, 0.25, 0.7])
+    assert labels.marks[1].height == pytest.approx([0, 0.75, 0.3])

@@ -239,7 +239,7 @@ def read_odds(write, keys):
 
 @pytest.mark.slow
 def test_the_chance_of_a_cohort_with_too_many_attackers(write, monkeypatch, capsys):
-    monkeypatch.setattr("fedsim.participation.schedules.plots.write_schedule_plots", lambda *_: [])
+    monkeypatch.setattr("fedsim.analysis.render.figures.render_panels_png", lambda *_, **__: b"")
     monkeypatch.setattr("fedsim.participation.attack_odds.MAX_SEEDS", 40)
     Path("odds").mkdir()
     attack = {"attack": {"kind": "alie", "share": 0.2}}

@@ -25,7 +25,7 @@ TWO_SPEEDS = {
 
 @pytest.fixture
 def without_pictures(monkeypatch):
-    monkeypatch.setattr("fedsim.participation.buffered.plots.write_arrival_plots", lambda *_: [])
+    monkeypatch.setattr("fedsim.analysis.render.figures.render_panels_png", lambda *_, **__: b"")
 
 
 def show_participation(folder, **sections):

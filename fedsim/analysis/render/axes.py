@@ -4,40 +4,46 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from math import ceil
 from textwrap import fill
 from typing import Any
 
 import numpy as np
 from matplotlib import colormaps
+from matplotlib.artist import Artist
 from matplotlib.axes import Axes
-from matplotlib.collections import LineCollection
-from matplotlib.colors import ListedColormap
+from matplotlib.collections import LineCollection, PolyCollection
+from matplotlib.colors import ListedColormap, PowerNorm
 from matplotlib.patches import Patch, Rectangle
 from matplotlib.patheffects import withStroke
 from matplotlib.ticker import EngFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
 
-from fedsim.analysis.render.palette import COLORS, get_line_style
+from fedsim.analysis.render.palette import AREA_COLORS, AXIS_COLOR, COLORS, GRID_COLOR, TEXT_COLOR, get_line_style
 from fedsim.analysis.views.chart import (
     MAX_LABELED_CLIENTS,
+    AxisOptions,
+    Boxes,
     Diagram,
     ForestPlot,
     HeatMap,
+    Level,
+    Line,
     MetricSubplot,
     Picture,
+    Plot,
     TileMap,
     needs_log_x_axis,
 )
 from fedsim.metrics.registry import get_metric_or_placeholder
-from fedsim.system.plot_style import AXIS_COLOR, TEXT_COLOR, label_log_axis_with_plain_numbers
 from fedsim.system.terminal import escape_control_characters
 
-GRID_COLOR = "#E8E8E8"
 _HALO = [withStroke(linewidth=3, foreground="white")]
 
 
 def draw_chart(axes: Axes, panel: Picture, styles: Mapping[str, int], scale: float = 1.0) -> None:
     """Draw a chart. `styles` are by the curves' labels, and `scale` multiplies line and marker sizes."""
-    axes.set(title=fill(escape_control_characters(panel.title), 56), axisbelow=True)
+    letters = max(56, int(11 * axes.bbox.width / axes.figure.dpi))
+    axes.set(title=fill(escape_control_characters(panel.title), letters), axisbelow=True)
     match panel:
         case ForestPlot():
             _draw_forest_plot(axes, panel, styles, scale)
@@ -50,9 +56,13 @@ def draw_chart(axes: Axes, panel: Picture, styles: Mapping[str, int], scale: flo
             _draw_heat_map(axes, panel)
         case Diagram():
             _draw_diagram(axes, panel)
+        case Plot():
+            _draw_plot(axes, panel, letters)
     for axis, set_limits, options in ((axes.xaxis, axes.set_xlim, panel.x), (axes.yaxis, axes.set_ylim, panel.y)):
         if options.label is not None:
             axis.set_label_text(options.label)
+        if options.is_count:
+            axis.set_major_locator(MaxNLocator("auto", integer=True, steps=[1, 2, 5, 10], min_n_ticks=1))
         if options.ticks is not None:
             axis.set_ticks(list(options.ticks), list(options.ticks.values()))
             axis.set_minor_locator(NullLocator())
@@ -100,8 +110,7 @@ def _draw_curves(axes: Axes, panel: MetricSubplot, styles: Mapping[str, int], sc
         axes.yaxis.set_major_locator(MaxNLocator(integer=True))
     axes.xaxis.set_major_locator(MaxNLocator(integer=panel.x_axis == "round", nbins=7))
     if needs_log_x_axis(panel) if panel.x.is_log is None else panel.x.is_log:
-        axes.set_xscale("log", nonpositive="mask")
-        label_log_axis_with_plain_numbers(axes.xaxis)
+        _set_log_scale(axes, "x")
     if panel.x_axis != "round" and get_metric_or_placeholder(panel.x_axis).unit == "bytes":
         axes.xaxis.set_major_formatter(EngFormatter("B", sep=" "))
     axes.margins(x=0.08 if panel.x.ticks else 0.01)
@@ -112,11 +121,24 @@ def _write_above(axes: Axes, text: str, y: float, points: float, **font: Any) ->
     axes.annotate(text, (0.012, y), (0, points), ("axes fraction", "data"), "offset points", **font)
 
 
+def _set_log_scale(axes: Axes, name: str) -> None:
+    """Make an axis logarithmic, with plain numbers, because fedsim's plot style does not render TeX labels."""
+    axis = getattr(axes, f"{name}axis")
+    # A curve's start at x = 0 is left out, while a bar from y = 0 reaches the edge.
+    getattr(axes, f"set_{name}scale")("log", nonpositive="mask" if name == "x" else "clip")
+
+    def format_minor_tick(value: float, _: int) -> str:
+        low, high = axis.get_view_interval()
+        return f"{value:g}" if high < 10 * low and f"{value:e}"[0] in "25" else ""  # for an axis narrower than a decade
+
+    axis.set_major_formatter(lambda value, _: f"{value:g}")
+    axis.set_minor_formatter(format_minor_tick)
+
+
 def _set_log_y_axis(axes: Axes, panel: MetricSubplot) -> None:
     """Make a plot's y axis logarithmic, starting slightly below the lowest mean curve, with plain tick labels."""
     low, high = panel.positive_y_range
-    axes.set_yscale("log")
-    label_log_axis_with_plain_numbers(axes.yaxis)
+    _set_log_scale(axes, "y")
     axes.set_ylim(bottom=low / 1.35)
     if high / low < 100:
         axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
@@ -160,7 +182,7 @@ def _draw_tiles(axes: Axes, panel: TileMap) -> None:
 
 
 def _draw_heat_map(axes: Axes, panel: HeatMap) -> None:
-    colors: dict[str, Any] = {"cmap": "Blues", "vmin": 0}
+    colors: dict[str, Any] = {"cmap": "Blues", "vmin": 0, "vmax": float(panel.values.max()) or 1}
     if panel.values.dtype.kind == "i":
         own = [COLORS[k % len(COLORS)] for k in range(panel.values.max() + 1)]
         colors = {"cmap": ListedColormap(own), "vmin": -0.5, "vmax": len(own) - 0.5}
@@ -168,7 +190,9 @@ def _draw_heat_map(axes: Axes, panel: HeatMap) -> None:
             handles = [Patch(color=color, label=f"cluster {k}") for k, color in enumerate(own)]
             axes.legend(handles=handles, loc="upper left", bbox_to_anchor=(1.0, 1.0), fontsize=8)
     edges = np.array(panel.rounds) - 0.5, np.array(panel.clients) - 0.5
-    axes.pcolormesh(*edges, np.ma.masked_less(panel.values, 0), **colors)
+    image = axes.pcolorfast(*edges, np.ma.masked_less(panel.values, 0), **colors)
+    _explain_colors(axes, image, panel.scale)
+    axes.hlines(panel.borders, edges[0][0], edges[0][-1], color=COLORS[4], lw=1.4)
     axes.invert_yaxis()
     axes.locator_params(integer=True)
 
@@ -189,4 +213,61 @@ def _draw_diagram(axes: Axes, panel: Diagram) -> None:
         axes.annotate(str(client), (x[client], y[client]), (0, 6), textcoords="offset points", ha="center", fontsize=7)
     axes.set_aspect("equal", adjustable="datalim")
     axes.set_axis_off()
-    axes.figure.colorbar(dots, ax=axes, shrink=0.75, label=panel.scale.label)
+    _explain_colors(axes, dots, panel.scale)
+
+
+def _explain_colors(axes: Axes, drawn: Any, scale: AxisOptions) -> None:
+    if scale.label:
+        ticks = MaxNLocator(5, integer=scale.is_count)
+        axes.figure.colorbar(drawn, ax=axes, pad=0.015, label=scale.label, ticks=ticks)
+
+
+def _draw_plot(axes: Axes, panel: Plot, letters: int) -> None:
+    """Draw the marks, below a legend that is about as wide as so many `letters`."""
+    for name, options in (("x", panel.x), ("y", panel.y)):
+        if options.is_log:
+            _set_log_scale(axes, name)
+    legend: dict[str, Artist] = {}
+    for mark in panel.marks:
+        match mark:
+            case Line():
+                legend[mark.label] = _draw_line(axes, mark)
+            case Boxes():
+                legend[mark.label] = _draw_boxes(axes, mark, panel.scale)
+            case Level():
+                draw = axes.axvline if mark.axis == "x" else axes.axhline
+                legend[mark.label] = draw(mark.value, color=TEXT_COLOR, lw=1.1, ls=":")
+    axes.margins(x=0.02)
+    axes.grid(axis="x" if panel.y.ticks else "y", color=GRID_COLOR, lw=0.8)
+    legend.pop("", None)
+    if legend:
+        columns = ceil(len(legend) / ceil(sum(len(label) + 4 for label in legend) / letters))
+        gaps: dict[str, Any] = {"borderpad": 0.2, "labelspacing": 0.3, "columnspacing": 1.2, "handlelength": 1.4}
+        axes.legend([*legend.values()], [*legend], loc=(0, 1.01), ncols=columns, fontsize=8.5, **gaps)
+        axes.set_title(axes.get_title("left"), pad=10 + 12 * ceil(len(legend) / columns))
+
+
+def _draw_line(axes: Axes, line: Line) -> Artist:
+    style: dict[str, Any] = {"color": AXIS_COLOR} if line.style is None else get_line_style(line.style)
+    if line.band is not None:
+        axes.fill_between(line.x, *line.band, color=style["color"], alpha=0.16, lw=0)
+    if line.marker or np.size(line.x) == 1:
+        style |= {"ls": "", "marker": line.marker or ".", "ms": 6 if np.size(line.x) <= 200 else 3}
+        style |= {"fillstyle": "full" if line.marker == "." else "none", "clip_on": False, "in_layout": False}
+    return axes.plot(line.x, line.y, lw=1.3, **style)[0]
+
+
+def _draw_boxes(axes: Axes, boxes: Boxes, scale: AxisOptions) -> Artist:
+    x, width, y, height = map(np.ravel, np.broadcast_arrays(boxes.left, boxes.width, boxes.bottom, boxes.height))
+    corners = np.array([[x, x + width, x + width, x], [y, y, y + height, y + height]]).T
+    color = "0.75" if boxes.style is None else AREA_COLORS[boxes.style]
+    drawn = PolyCollection(corners, facecolors=color, edgecolors="white", lw=0.5 * boxes.has_edges, snap=True)
+    drawn.sticky_edges.y.append(0)
+    axes.add_collection(drawn)
+    if boxes.shades is not None:
+        # Unlike a logarithm, a root spreads small values and keeps 0.
+        drawn.set(array=boxes.shades, norm=PowerNorm(0.5 if scale.is_log else 1, 0, max(1, np.max(boxes.shades))))
+        _explain_colors(axes, drawn, scale)
+    for center, text in zip(corners.mean(axis=1), boxes.texts, strict=False):
+        axes.annotate(text, center, ha="center", va="center", fontsize=8, path_effects=_HALO)
+    return drawn

@@ -19,10 +19,17 @@ from matplotlib.textpath import text_to_path
 from matplotlib.ticker import MaxNLocator
 
 from fedsim.analysis.render.axes import draw_chart, share_axes
-from fedsim.analysis.render.palette import get_line_style
-from fedsim.analysis.views.chart import Chart, ForestPlot, MetricSubplot, Picture, collect_styles, describe_panel_bands
+from fedsim.analysis.render.palette import AXIS_COLOR, TEXT_COLOR, get_line_style
+from fedsim.analysis.views.chart import (
+    Chart,
+    ForestPlot,
+    MetricSubplot,
+    Picture,
+    Plot,
+    collect_styles,
+    describe_panel_bands,
+)
 from fedsim.metrics.registry import get_display_name
-from fedsim.system.plot_style import STYLE
 from fedsim.system.terminal import escape_control_characters
 
 COLUMN_WIDTH, TEXT_WIDTH, PANEL_HEIGHT = 3.3, 6.75, 2.1
@@ -36,6 +43,22 @@ LABEL_WRAP_LENGTH = 28
 """Axis labels are wrapped at this many characters."""
 MAX_PANELS_IN_COLUMN = 3
 """The maximum number of panels in one column. More panels use two columns and the full text width."""
+STYLE: dict[Any, Any] = {
+    "text.parse_math": False,
+    "font.size": 9.5,
+    "axes.titlesize": 11,
+    "axes.titleweight": "bold",
+    "axes.titlelocation": "left",
+    "axes.titlepad": 9,
+    "axes.edgecolor": AXIS_COLOR,
+    "axes.labelcolor": TEXT_COLOR,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "text.color": TEXT_COLOR,
+    "xtick.color": TEXT_COLOR,
+    "ytick.color": TEXT_COLOR,
+    "legend.frameon": False,
+}
 PAPER_STYLE: dict[Any, Any] = STYLE | {
     "font.size": 7.5,
     "axes.labelsize": 7.5,
@@ -118,7 +141,8 @@ def _draw_grid(
     styles, rows = collect_styles(panels), max(1, ceil(len(panels) / columns))
     legend_columns = _count_legend_columns([*styles], width / zoom)
     caption = describe_panel_bands(panels, int(width / zoom / SMALL_CHARACTER_WIDTH))
-    above, below = 0.2 * zoom * bool(heading), 0.12 * zoom * len(caption.splitlines())
+    heading = fill(escape_control_characters(heading or ""), int(width / zoom / CHARACTER_WIDTH))
+    above, below = 0.2 * zoom * len(heading.splitlines()), 0.12 * zoom * len(caption.splitlines())
     legend = zoom * (0.12 * ceil(len(styles) / legend_columns) + 0.06) * bool(styles)
     height = row_height * rows + legend + above + below
     figure = NotebookFigure((width, height))
@@ -126,14 +150,16 @@ def _draw_grid(
     area = (0, below / height, 1, row_height * rows / height)
     figure.set_layout_engine("constrained", w_pad=0.03 * zoom**3, h_pad=0.04 * zoom**3, rect=area)
     if heading:
-        heading = escape_control_characters(heading)
         figure.text(0.5, 1 - 0.04 * zoom / height, heading, ha="center", va="top", fontsize=8.5 * zoom)
     figure.text(0.99, 0.02 / height, caption, ha="right", va="bottom", fontsize=6 * zoom, color="#6A6A6A")
     if styles:
         lines = [Line2D([], [], lw=1.2 * zoom, **get_line_style(style)) for style in styles.values()]
         place = _LEGEND_GAPS | {"loc": "upper center", "bbox_to_anchor": (0.5, 1 - above / height)}
         figure.legend(lines, [*styles], ncols=legend_columns, fontsize=LEGEND_POINTS * zoom, handlelength=1.7, **place)
-    drawn = [(figure.add_subplot(rows, columns, index + 1), panel) for index, panel in enumerate(panels)]
+    grid, drawn = figure.add_gridspec(rows, columns), []
+    for index, panel in enumerate(panels):
+        fills_row = isinstance(panel, Plot) and panel is panels[-1]
+        drawn.append((figure.add_subplot(grid[index:] if fills_row else grid[index]), panel))
     for axes, panel in drawn:
         draw_chart(axes, panel, styles, 0.7 * zoom)
     share_axes(drawn)

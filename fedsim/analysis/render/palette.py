@@ -13,6 +13,20 @@ COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#2B
 DARK_COLORS = ("#3D9FE0", "#FF8C42", "#2FC79A", "#E79BC6", "#F0B93A", "#A5DCFF", "#D5DAE0", "#8F9E24")
 DASHES = ((), (5, 1.5), (1, 1.2), (6, 1.5, 1, 1.5), (3, 1), (8, 2), (), (2, 2))
 """The lengths of dashes and gaps, in line widths."""
+AREA_COLORS = (
+    "#332288",
+    "#88CCEE",
+    "#44AA99",
+    "#117733",
+    "#999933",
+    "#DDCC77",
+    "#CC6677",
+    "#882255",
+    "#AA4499",
+    "#CCC",
+)
+"""For bars, such as the shares of labels: Paul Tol's "muted" scheme, which is safe for color-blind readers too."""
+TEXT_COLOR, AXIS_COLOR, GRID_COLOR = "#2B2B2B", "#9A9A9A", "#E8E8E8"
 
 
 def split_style(style: int) -> tuple[int, int]:

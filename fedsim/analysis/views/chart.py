@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from textwrap import fill
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -26,6 +26,7 @@ class AxisOptions:
     limits: tuple[float, float] | None = None
     ticks: Mapping[float, str] | None = None
     is_log: bool | None = None
+    is_count: bool = False
 
 
 @dataclass(frozen=True)
@@ -115,7 +116,10 @@ class TileMap:
 
 @dataclass(frozen=True)
 class HeatMap:
-    """Shares or cluster numbers of shape (clients, rounds). `rounds` and `clients` are the edges of the cells."""
+    """Shares or cluster numbers of shape (clients, rounds). `rounds` and `clients` are the edges of the cells.
+
+    `borders` divide the clients. The colors are explained if `scale` has a label.
+    """
 
     title: str
     values: npt.NDArray[Any]
@@ -123,6 +127,8 @@ class HeatMap:
     clients: Sequence[int]
     y: AxisOptions = AxisOptions("client")
     x: AxisOptions = AxisOptions("round")
+    scale: AxisOptions = AxisOptions()
+    borders: Sequence[float] = ()
 
 
 @dataclass(frozen=True)
@@ -137,9 +143,59 @@ class Diagram:
     scale: AxisOptions = AxisOptions()
 
 
+@dataclass(frozen=True)
+class Line:
+    """Joined points, or separate ones with a `marker`. `band` has a lower and an upper edge. No style is gray."""
+
+    x: npt.ArrayLike
+    y: npt.ArrayLike
+    label: str = ""
+    style: int | None = 0
+    marker: str = ""
+    band: tuple[npt.ArrayLike, npt.ArrayLike] | None = None
+
+
+@dataclass(frozen=True)
+class Boxes:
+    """Rectangles, whose four arrays are broadcast. With `shades`, their colors follow the plot's scale."""
+
+    left: npt.ArrayLike
+    width: npt.ArrayLike
+    bottom: npt.ArrayLike
+    height: npt.ArrayLike
+    label: str = ""
+    style: int | None = 0
+    shades: npt.ArrayLike | None = None
+    has_edges: bool = False
+    texts: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class Level:
+    """A reference line across a plot."""
+
+    axis: Literal["x", "y"]
+    value: float
+    label: str = ""
+
+
+Mark = Line | Boxes | Level
+
+
+@dataclass(frozen=True)
+class Plot:
+    """Marks on two axes, as in a histogram or a timeline. Their labels form the plot's own legend."""
+
+    title: str
+    x: AxisOptions
+    y: AxisOptions
+    marks: Sequence[Mark]
+    scale: AxisOptions = AxisOptions()
+
+
 Chart = MetricSubplot | ForestPlot
 """What every format draws."""
-Picture = Chart | TileMap | HeatMap | Diagram
+Picture = Chart | TileMap | HeatMap | Diagram | Plot
 """What Matplotlib draws. A page embeds the further kinds as images."""
 
 

@@ -73,13 +73,12 @@ def data(
         raise ScenarioError("--out: the dataset has no class labels to plot; omit --out")
     _print_partition(loaded, dataset, summary)
     if out is not None:
-        from fedsim.data.partition_plot import plot_partition
+        from fedsim.analysis.render.figures import render_panels_png
+        from fedsim.analysis.views.partition import chart_partition
         from fedsim.system.files import atomic_write
-        from fedsim.system.terminal import escape_control_characters
 
-        atomic_write(
-            out, plot_partition(summary, escape_control_characters(loaded.name), _describe_dataset(loaded, dataset))
-        )
+        charts = chart_partition(summary, _describe_dataset(loaded, dataset))
+        atomic_write(out, render_panels_png(loaded.name, charts, columns=1, width=10))
         typer.echo(f"picture: {out}")
 
 

@@ -15,6 +15,7 @@ from fedsim.cli.scenario.attack_odds import build_scenario_process, show_attack_
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from fedsim.analysis.views.chart import Picture
     from fedsim.core.contracts import Ids
     from fedsim.participation.buffered.arrival_schedule import ServerStep
     from fedsim.participation.schedules.statistics import ScheduleSummary
@@ -50,15 +51,14 @@ def participation(
     --------
     fedsim participation mine.yaml --rounds 50
     """
+    from fedsim.analysis.views.schedule import chart_schedule
     from fedsim.core import EnvironmentInfo, ScenarioError
     from fedsim.data.client_naming import get_client_names
     from fedsim.participation.named_groups import find_members
-    from fedsim.participation.schedules.plots import write_schedule_plots
     from fedsim.participation.schedules.report import schedule_statistics_to_dict
     from fedsim.participation.schedules.statistics import summarize_participation_process
     from fedsim.scenario import load, slugify
     from fedsim.scenario.lost_values import warn_of_merged_values
-    from fedsim.system.terminal import escape_control_characters
 
     if scenario == "fit":
         _fit_participation_model_to_trace(trace, kind, round_s, rounds, out, set)
@@ -99,14 +99,13 @@ def participation(
         numbers, summary, f"{loaded.name}: {kind}, {summary.num_clients:,} clients, {summary.rounds:,} rounds"
     )
     numbers |= show_attack_odds(loaded, environment, summary.rounds)
-    title = f"{escape_control_characters(loaded.name)}  \N{MIDDLE DOT}  {kind}"
-    _write_summary_json(folder, numbers, write_schedule_plots(folder, title, summary, labels, rates))
+    _write_files(folder, f"{loaded.name}: {kind}", numbers, chart_schedule(summary, labels, rates))
 
 
 def _show_recorded_schedule(path: Path, rounds: int | None, out: Path | None) -> None:
+    from fedsim.analysis.views.schedule import chart_schedule
     from fedsim.participation.processes.schedule import CohortFileReplayProcess
     from fedsim.participation.schedules.file import read_schedule
-    from fedsim.participation.schedules.plots import write_schedule_plots
     from fedsim.participation.schedules.report import schedule_statistics_to_dict
     from fedsim.participation.schedules.statistics import summarize_participation_process
     from fedsim.scenario import slugify
@@ -119,7 +118,7 @@ def _show_recorded_schedule(path: Path, rounds: int | None, out: Path | None) ->
     name = escape_control_characters(path.absolute().parent.name if path.stem == "schedule" else path.stem)
     _print_participation_summary(numbers, summary, f"{name}: {saved.clients:,} clients, {summary.rounds:,} rounds")
     folder = out or Path("runs") / f"{slugify(name)}-participation"
-    _write_summary_json(folder, numbers, write_schedule_plots(folder, name, summary, None, rates))
+    _write_files(folder, name, numbers, chart_schedule(summary, None, rates))
 
 
 def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -> None:
@@ -128,10 +127,10 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
 
     from rich.table import Table
 
+    from fedsim.analysis.views.schedule import chart_arrivals
     from fedsim.engine.experiment.build_from_scenario import build_experiment
     from fedsim.engine.experiment.effective_weights import predict_effective_weights
     from fedsim.participation.buffered import statistics
-    from fedsim.participation.buffered.plots import write_arrival_plots
     from fedsim.system.terminal import escape_control_characters
 
     experiment = build_experiment(scenario)  # The durations depend on the model's size.
@@ -170,18 +169,25 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     if scenario.attack is not None:
         buffers = [step.cohort.clients for step in iterate_steps()]
         numbers |= show_attack_odds(scenario, experiment.environment_info, steps, buffers)
-    paths = write_arrival_plots(folder, title, counts, population.weights, effective, numbers.get("groups"))
-    _write_summary_json(folder, numbers, paths)
+    charts = chart_arrivals(counts, population.weights, effective, numbers.get("groups", {}))
+    _write_files(folder, title, numbers, charts, columns=len(charts) - 1)
 
 
-def _write_summary_json(folder: Path, numbers: dict[str, Any], paths: list[Path]) -> None:
-    """Write participation.json, and print the location of that file and of the plots."""
+def _write_files(
+    folder: Path, title: str, numbers: dict[str, Any], charts: dict[str, Picture], columns: int = 2
+) -> None:
+    """Write participation.json, each chart as NAME.png and all of them as participation.png, and say where."""
     import json
 
+    from fedsim.analysis.render.figures import render_panels_png
     from fedsim.system.files import atomic_write
 
-    atomic_write(folder / "participation.json", json.dumps(numbers, indent=2).encode())
-    typer.echo(f"\npictures in {folder}: {', '.join(path.name for path in paths)}; numbers in participation.json")
+    pictures = {"participation.png": render_panels_png(title, [*charts.values()], columns)}
+    pictures |= {f"{name}.png": render_panels_png("", [chart], width=7.2) for name, chart in charts.items()}
+    folder.mkdir(parents=True, exist_ok=True)
+    for name, content in (pictures | {"participation.json": json.dumps(numbers, indent=2).encode()}).items():
+        atomic_write(folder / name, content)
+    typer.echo(f"\npictures in {folder}: {', '.join(pictures)}; numbers in participation.json")
 
 
 def _describe_participation_process(config: Any) -> str:
@@ -210,13 +216,16 @@ def _fit_participation_model_to_trace(
 
     Prints the `participation:` section for a scenario and the errors of the fit, and plots the trace and the fit.
     """
-    from fedsim.core import ScenarioError
+    from fedsim.analysis.render.figures import render_panels_png
+    from fedsim.analysis.views.schedule import chart_fit
+    from fedsim.core import EnvironmentInfo, ScenarioError
     from fedsim.participation.trace_fitting import (
         FIT_FUNCTIONS,
         fit_process_to_trace,
         read_trace_availability,
-        save_fit_plot,
+        sample_availability,
     )
+    from fedsim.system.files import atomic_write
     from fedsim.system.terminal import escape_control_characters
 
     if trace is None:
@@ -238,7 +247,9 @@ def _fit_participation_model_to_trace(
         typer.echo(f"# {name}: {'' if name.startswith('share') else '+- '}{error:.3g}")
     typer.echo(f"participation: {fitted.yaml}")
     if out is not None:
-        save_fit_plot(out, escape_control_characters(f"{Path(trace).name} and {fitted.yaml}"), available, fitted)
+        sample = sample_availability(fitted.config.process(EnvironmentInfo(0, available.shape[1])), len(available))
+        charts = [*chart_fit({"trace": available, "fit": sample})]
+        atomic_write(out, render_panels_png(f"{Path(trace).name} and {fitted.yaml}", charts, columns=2))
         typer.echo(f"# picture: {out}")
 
 

@@ -28,7 +28,6 @@ def profile(
     fedsim profile mine.yaml --rounds 10
     """
     import tempfile
-    from dataclasses import replace
 
     from fedsim.scenario import load
     from fedsim.scenario.lost_values import warn_of_merged_values
@@ -38,11 +37,10 @@ def profile(
 
     from fedsim.study.profiling.profile import profile_run
     from fedsim.study.profiling.timeline import draw_timeline
-    from fedsim.system.terminal import escape_control_characters
 
     if out is not None:
         timings = profile_run(loaded, out)
-        draw_timeline(replace(timings, name=escape_control_characters(timings.name)), out / PNG_FILE)
+        draw_timeline(timings, out / PNG_FILE)
     else:
         with tempfile.TemporaryDirectory() as folder:
             timings = profile_run(loaded, Path(folder) / "run")
