@@ -129,6 +129,7 @@ class HeatMap:
     x: AxisOptions = AxisOptions("round")
     scale: AxisOptions = AxisOptions()
     borders: Sequence[float] = ()
+    notes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -141,6 +142,17 @@ class Diagram:
     y: AxisOptions = AxisOptions()
     nodes: Sequence[tuple[float, float, float | None]] = ()
     scale: AxisOptions = AxisOptions()
+    notes: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Bars:
+    """One bar for each label. Only the dashboard draws it."""
+
+    title: str
+    values: Mapping[str, float]
+    axis: str = ""
+    notes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
