@@ -284,7 +284,7 @@ def _partition_examples(config: CustomData, source: str, examples: DatasetArrays
         clients=config.clients,
         partition=partition,
         test_fraction=config.test_fraction,
-        split_seed=_get_builtin_data_option(config, "test_split_seed"),
+        split_seed=_get_builtin_data_option(config, get_split_seed_key(config)),
         # Measured statistics give the same result for any divisor, so bytes need none.
         divisor=1.0 if config.divide_by is None and config.normalise == "channel" else config.divide_by,
         seed=seed,
@@ -301,8 +301,16 @@ def _partition_examples(config: CustomData, source: str, examples: DatasetArrays
 class _CustomDataWithKwargs(CustomData):
     """The config class of a custom dataset whose function takes `**kwargs`."""
 
-    # `lazy` is left out of the saved scenario. Otherwise a resumed run would pass it to the user's function.
+    # These two are left out of the saved scenario. Otherwise a resumed run would pass them to the user's function.
     lazy: bool = field(default=False, metadata={"internal": True})
+    test_split_seed: SplitSeed = field(default=None, metadata={"internal": True})
+    fedsim_test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    """Takes the place of `test_split_seed`, which goes to the function."""
+
+
+def get_split_seed_key(config: DatasetConfig) -> str:
+    """Return the key under `data` that seeds fedsim's split of the test set."""
+    return "fedsim_test_split_seed" if isinstance(config, _CustomDataWithKwargs) else "test_split_seed"
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
@@ -314,9 +322,10 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     is_data = is_dataset(target) or isinstance(target, Mapping | list | tuple) or not callable(target)
     if not is_data:
         options, argument_names = read_plugin_options(extension_point, plugin_ref, without=DATASET_ARGUMENTS)
-        # `**kwargs` receives `lazy` too, as it did before the section had this key.
+        # `**kwargs` receives these keys too, as it did before the section had them.
         options = tuple(
-            replace(option, is_from_kwargs=False) if option.name == "lazy" else option for option in options
+            replace(option, is_from_kwargs=False) if option.name in ("lazy", "test_split_seed") else option
+            for option in options
         )
         # A Dataset is read item by item, so fedsim does not call its `load` method.
         may_have_load = isinstance(target, type) and not (hasattr(target, "__getitem__") and hasattr(target, "__len__"))
@@ -355,9 +364,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         extension_point,
         plugin_ref,
         "dataset",
-        _CustomDataWithKwargs
-        if not is_data and accepts_var_kwargs(target) and "lazy" not in plugin_ref.option_keys
-        else CustomData,
+        _CustomDataWithKwargs if not is_data and accepts_var_kwargs(target) else CustomData,
         options=options,
         methods={"call_user_code": call_user_code},
         replaceable_keys=OVERRIDABLE_KEYS,

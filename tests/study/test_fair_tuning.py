@@ -10,7 +10,7 @@ from PIL import Image
 
 import fedsim
 from fedsim.data.fetched import tables
-from fedsim.scenario import from_dict, scenario_hash
+from fedsim.scenario import from_dict, scenario_hash, to_mapping
 from fedsim.study.compare import plan_comparison
 from fedsim.study.search.tuning_options import read_tuning_request
 from tests.data.test_hub import hub  # noqa: F401
@@ -32,6 +32,8 @@ import numpy as np
 def pool(): return {key: np.load("pool.npz")[key] for key in "xy"}
 def split(): return dict(np.load("split.npz"))
 def shuffled(seed): return {key: np.random.default_rng(seed).permutation(rows) for key, rows in pool().items()}
+def forwarding(**options): return pool(**options)
+def open_ended(**options): return {key: rows[: options["test_split_seed"]] for key, rows in pool().items()}
 def named(test_split_seed=None): return pool()
 """
 IDS = np.arange(40)
@@ -107,6 +109,16 @@ def test_trials_and_seeds_share_one_split(kind):
     assert scenario_hash(part.scenarios["fedavg"]) == scenario_hash(alone)
     first, second = (read_examples(from_dict(STUDY | {"data": data, "seed": seed}).load_data()) for seed in (0, 1))
     assert first[1] & second[0]
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "size"), [("forwarding", {}, 40), ("open_ended", {"test_split_seed": 30}, 30)]
+)
+def test_function_with_kwargs_gets_only_the_users_keys_and_keeps_one_split(name, options, size):
+    part = plan(data={"dataset": f"./mine.py:{name}", "clients": 2, **options})
+    assert_trials_meet_no_test_example(part)
+    saved = from_dict(to_mapping(part.scenarios["fedavg"]))
+    assert sum(map(len, read_examples(saved.load_data()))) == size
 
 
 def test_trials_with_a_data_section_of_their_own_keep_the_split():

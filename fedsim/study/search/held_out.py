@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from hashlib import sha256
+from typing import Any
 
 import numpy as np
 
@@ -14,12 +15,10 @@ from fedsim.data.hub import Hub
 from fedsim.data.images.femnist import Femnist
 from fedsim.data.lazy import LazyArray
 from fedsim.data.npz import Npz
-from fedsim.data.plugin import CustomData
+from fedsim.data.plugin import CustomData, get_split_seed_key
 from fedsim.data.reading.leaf import list_json_files
 from fedsim.data.reading.npz_headers import read_array_headers
 from fedsim.scenario import Scenario, override
-
-SPLIT_SEED = "data.test_split_seed"
 
 
 class SplitFixer:
@@ -31,15 +30,18 @@ class SplitFixer:
 
     def fix(self, scenario: Scenario) -> Scenario:
         """Set `data.test_split_seed` if it matters. Data with a test set of their own keep their hash."""
-        return override(scenario, [(SPLIT_SEED, scenario.seed)]) if self._splits_by_seed(scenario) else scenario
+        key = f"data.{get_split_seed_key(scenario.data)}"
+        return override(scenario, [(key, scenario.seed)]) if self._splits_by_seed(scenario) else scenario
 
     def _splits_by_seed(self, scenario: Scenario) -> bool:
         data = scenario.data
-        is_users_option = any(option.name == "test_split_seed" for option in getattr(data, "passed", ()))
-        if getattr(data, "test_split_seed", 0) is not None or is_users_option:
+        key = get_split_seed_key(data)
+        is_users_option = any(option.name == key for option in getattr(data, "passed", ()))
+        if getattr(data, key, 0) is not None or is_users_option:
             return False
         if isinstance(data, CustomData):
-            other = replace(data, test_split_seed=scenario.seed ^ 1)
+            change: dict[str, Any] = {key: scenario.seed ^ 1}
+            other = replace(data, **change)
             return self._differ(scenario, replace(scenario, data=other))
         if isinstance(data, Npz):
             return "x_test" not in read_array_headers(resolve_path(data.path, scenario.folder))

@@ -17,6 +17,7 @@ from fedsim.analysis.views.table import format_settings
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.config.key_aliases import replace_key_aliases, resolve_field_name
+from fedsim.data.plugin import get_split_seed_key
 from fedsim.scenario import Scenario, hash_input_files, override
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.error_messages import did_you_mean, format_value
@@ -24,7 +25,6 @@ from fedsim.scenario.loading import MAX_RUNS
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
 from fedsim.study.run_execution import PlannedRun
 from fedsim.study.search import pattern, race
-from fedsim.study.search.held_out import SPLIT_SEED
 from fedsim.study.search.optimized_metric import remove_early_stopping_target
 from fedsim.study.search.pattern import Axis, Point, Scores, Space
 from fedsim.study.search.tuning_options import RATES, CandidateValues, HyperparameterTuningOptions
@@ -85,9 +85,10 @@ class MethodSearch:
             values = self.name_values(point)
             # The values come last, so that a whole section under `trials` cannot replace them.
             tried = override(self._scenario, [*self._trial.items(), *values.items()])
-            split = getattr(self._scenario.data, "test_split_seed", None)
-            if split is not None and getattr(tried.data, "test_split_seed", split) is None:
-                tried = override(tried, [(SPLIT_SEED, split)])
+            split = getattr(self._scenario.data, get_split_seed_key(self._scenario.data), None)
+            key = get_split_seed_key(tried.data)
+            if split is not None and getattr(tried.data, key, split) is None:
+                tried = override(tried, [(f"data.{key}", split)])
             name = f"{self._scenario.name}, {format_settings(values)}"[:200]
             tried = replace(tried, name=name, stop=remove_early_stopping_target(tried.stop))
             self._candidates[point] = TuningCandidate(self.label, values, tried, self._scenario)
