@@ -4,8 +4,9 @@ A lane is a group of one node's clients that train together. The joined lanes ma
 
 A client's result depends on its lane in only two ways: the size to which each step's batches are padded, and which
 examples fall into the SIMD remainder of the softmax. Lanes with the same padding and the same step settings can be
-joined. The `stack` kernel handles the remainders, and `joining_check` finds the shapes whose products or sums round
-differently for another number of clients. Lanes with such a shape are not joined.
+joined, and under plain SGD their learning rates may differ. The `stack` kernel handles the remainders, and
+`joining_check` finds the shapes whose products or sums round differently for another number of clients. Lanes with such
+a shape are not joined.
 
 On a CPU, the results are therefore bitwise identical. On a GPU they can differ in rounding, because cuBLAS chooses its
 algorithm by the number of matrices in a batch. GPU lanes are joined only with `engine.deterministic: false`.
@@ -18,6 +19,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import accumulate, groupby, pairwise
+from operator import attrgetter
 from time import perf_counter
 from typing import NamedTuple, cast
 
@@ -32,11 +34,7 @@ from fedsim.clients.kernels.base import Kernel, LaneResult
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, may_apply_random_transforms
 from fedsim.clients.kernels.lanes.joining_check import is_joining_exact
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
-from fedsim.clients.kernels.lanes.stacked_mlp import (
-    MlpTrainingStepper,
-    MultiLaneCrossEntropy,
-    detect_simd_width,
-)
+from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper, build_joined_stepper, detect_simd_width
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.core import Layout
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
@@ -314,6 +312,7 @@ class _LaneWithMinibatches(NamedTuple):
     rows: Integers  # The position of each client in `batches`.
     widths: tuple[int, ...]  # The padded batch size of each local step.
     adjustments: TrainingAdjustments
+    settings: OptimizerStepSettings
 
 
 def train_joined_lanes(lanes: Sequence[Lane], batcher: MultiLaneTrainer) -> list[LaneResult | Exception]:
@@ -363,29 +362,44 @@ def _group_batchable_lanes(drawn: Sequence[_LaneWithMinibatches]) -> list[list[_
     """Group the lanes (sets of clients) that can train in one batch: those with the same shapes and step settings."""
     kinds: dict[Hashable, dict[Hashable, list[_LaneWithMinibatches]]] = {}
     # The lanes of one run are adjacent, so the expensive key is hashed once per run.
-    for (kernel, round, _), (first, *others) in groupby(
-        drawn, lambda sampled: (sampled.kernel, sampled.lane.round, id(sampled.adjustments))
-    ):
-        kind = kinds.setdefault(
-            (kernel.layout, kernel.step_settings.for_round(round, first.adjustments), first.adjustments.shift is None),
-            {},
-        )
+    for _, (first, *others) in groupby(drawn, lambda sampled: (id(sampled.settings), id(sampled.adjustments))):
+        kind = kinds.setdefault((first.kernel.layout, _get_shared_settings(first), first.adjustments.shift is None), {})
         for sampled in (first, *others):
             kind.setdefault((sampled.lane.capacity, sampled.widths), []).append(sampled)
-    return [part for kind in kinds.values() for group in kind.values() for part in _split_if_inexact(group)]
+    groups = (part for kind in kinds.values() for group in kind.values() for part in _arrange_by_rate(group))
+    return [part for group in groups for part in _split_if_inexact(group)]
+
+
+def _get_shared_settings(sampled: _LaneWithMinibatches) -> Hashable:
+    """Return the step settings that all lanes of a batch must share."""
+    kernel, settings = sampled.kernel, sampled.settings
+    is_checked = kernel.device.type == "cpu" and kernel.work.rules.checks_joined_lanes
+    if is_checked and settings.is_plain_sgd and settings.is_same_each_step:
+        return kernel.minibatch_sampling_settings, settings.decay
+    return settings
+
+
+def _arrange_by_rate(group: list[_LaneWithMinibatches]) -> list[list[_LaneWithMinibatches]]:
+    """Sort lanes by their learning rate, and split them if mixing the rates would change a bit on this machine."""
+    get_rate = attrgetter("settings.rate")
+    group = sorted(group, key=get_rate)
+    if get_rate(group[0]) == get_rate(group[-1]) or _keeps_bits(group[0], mixes_rates=True):
+        return [group]
+    return [[*same] for _, same in groupby(group, get_rate)]
+
+
+def _keeps_bits(sampled: _LaneWithMinibatches, *, mixes_rates: bool) -> bool:
+    layout, is_plain_sgd = sampled.kernel.layout, sampled.settings.is_plain_sgd
+    return all(
+        is_joining_exact(layout, width, sampled.lane.capacity, is_plain_sgd=is_plain_sgd, mixes_rates=mixes_rates)
+        for width in set(sampled.widths)
+    )
 
 
 def _split_if_inexact(group: list[_LaneWithMinibatches]) -> list[list[_LaneWithMinibatches]]:
     """Split lanes with the same shapes and step settings if joining them would change a bit on this machine."""
-    first = group[0]
-    kernel = first.kernel
-    if len(group) == 1 or kernel.device.type != "cpu":
-        return [group]
-    is_plain_sgd = kernel.step_settings.for_round(first.lane.round, first.adjustments).is_plain_sgd
-    if all(
-        is_joining_exact(kernel.layout, width, first.lane.capacity, is_plain_sgd=is_plain_sgd)
-        for width in set(first.widths)
-    ):
+    kernel = group[0].kernel
+    if len(group) == 1 or kernel.device.type != "cpu" or _keeps_bits(group[0], mixes_rates=False):
         return [group]
     if kernel.work.rules.checks_joined_lanes:
         return [[sampled] for sampled in group]
@@ -415,6 +429,10 @@ def _draw_lane_batches(lanes: Sequence[Lane], by_lane: Mapping[int, TrainingAdju
         groups.setdefault(
             (kernel.source.dataset_key, kernel.minibatch_sampling_settings, kernel.seed, round), []
         ).extend(numbers)
+    settings: dict[int, OptimizerStepSettings] = {}
+    for (kernel, round, _), numbers in groupby(by_lane, lambda k: (kernels[k], lanes[k].round, id(by_lane[k]))):
+        alike = [*numbers]
+        settings |= dict.fromkeys(alike, kernel.step_settings.for_round(round, by_lane[alike[0]]))
     sampled_lanes = []
     for group in groups.values():
         kernel, clients = kernels[group[0]], [lanes[number].clients for number in group]
@@ -432,7 +450,9 @@ def _draw_lane_batches(lanes: Sequence[Lane], by_lane: Mapping[int, TrainingAdju
         for number, (first, last), width in zip(group, pairwise(ends), widths, strict=True):
             lane_batches = batches, rows[first:last], tuple(filter(None, width))
             sampled_lanes.append(
-                _LaneWithMinibatches(number, lanes[number], kernels[number], *lane_batches, by_lane[number])
+                _LaneWithMinibatches(
+                    number, lanes[number], kernels[number], *lane_batches, by_lane[number], settings[number]
+                )
             )
     return sampled_lanes
 
@@ -458,7 +478,9 @@ def _train_lanes_as_one_batch(
     # Only a CPU has the softmax remainders that this loss reproduces. Its gradient has other strides than the plain
     # loss's, which changes the rounding of a lone client.
     if lead.device.type == "cpu" and (len(part) > 1 or not lead.work.rules.checks_joined_lanes):
-        stepper = MlpTrainingStepper(lead.layout, MultiLaneCrossEntropy(lanes=lanes if order is None else lanes[order]))
+        sorted_lanes = lanes if order is None else lanes[order]
+        rates = [part[lane].settings.rate for lane in sorted_lanes.tolist()]
+        stepper = build_joined_stepper(lead.layout, sorted_lanes, rates)
     adjustments = part[0].adjustments
     if adjustments.shift is not None:
         adjustments = replace(

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches
-from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper, MultiLaneCrossEntropy
+from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper, build_joined_stepper
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
 from fedsim.core import Layout, LocalTrainingConfig
@@ -28,14 +28,22 @@ LANE_SIZES = (1, 2, 1, 3)
 MIN_VALUES = 512
 """A small model gets more lanes, because two ways to round often agree on a few values."""
 MAX_REPEATS = 4
+RATE = 0.3
+"""With a small rate, the weights would absorb the last bits of the gradients."""
 
 
 @cache
-def is_joining_exact(layout: Layout, batch_size: int, capacity: int, *, is_plain_sgd: bool) -> bool:
-    """Return whether joined lanes of up to `capacity` clients keep their bits in a step with this padded batch size."""
+def is_joining_exact(
+    layout: Layout, batch_size: int, capacity: int, *, is_plain_sgd: bool, mixes_rates: bool = False
+) -> bool:
+    """Return whether joined lanes of up to `capacity` clients keep their bits in a step with this padded batch size.
+
+    With `mixes_rates`, each lane has another learning rate.
+    """
     repeats = min(MIN_VALUES // layout.size + 1, MAX_REPEATS)
     ends = [end for end in accumulate(LANE_SIZES * repeats, initial=0) if end <= max(capacity, 3)]
     lanes = np.arange(len(ends) - 1).repeat(np.diff(ends))
+    rates = (RATE / (1 + lanes * mixes_rates / len(ends))).tolist()
     generator = torch.Generator().manual_seed(0)
 
     def draw(*shape: int) -> Tensor:
@@ -46,26 +54,26 @@ def is_joining_exact(layout: Layout, batch_size: int, capacity: int, *, is_plain
         x = draw(2 * batch_size, layout.shapes[0][1])
         y = torch.randint(layout.shapes[-1][0], x.shape[:2], generator=generator, device="cpu")
 
-        def train(loss: CrossEntropy, rows: slice) -> list[Tensor]:
-            stepper = MlpTrainingStepper(layout, loss)
-            return _take_two_steps(stepper, [w[rows] for w in weights], x[rows].clone(), y[rows], is_plain_sgd)
+        def train(stepper: MlpTrainingStepper, rows: slice) -> list[Tensor]:
+            update = replace(_choose_settings(is_plain_sgd), rate=rates[rows][0])
+            return _take_two_steps(stepper, [w[rows] for w in weights], x[rows].clone(), y[rows], update)
 
-        joined = train(MultiLaneCrossEntropy(lanes=lanes), slice(None))
+        joined = train(build_joined_stepper(layout, lanes, rates), slice(None))
+        separate = MlpTrainingStepper(layout, CrossEntropy())
         return all(
             torch.equal(together[first:last], alone)
             for first, last in pairwise(ends)
-            for together, alone in zip(joined, train(CrossEntropy(), slice(first, last)), strict=True)
+            for together, alone in zip(joined, train(separate, slice(first, last)), strict=True)
         )
 
 
 def _take_two_steps(
-    stepper: MlpTrainingStepper, starts: Sequence[Tensor], x: Tensor, y: Tensor, is_plain_sgd: bool
+    stepper: MlpTrainingStepper, starts: Sequence[Tensor], x: Tensor, y: Tensor, update: OptimizerStepSettings
 ) -> list[Tensor]:
     """Return the weights and the losses after a step without a drift correction, and one with it."""
     weights = tuple(start.clone() for start in starts)
-    slots = tuple(() if is_plain_sgd else (torch.zeros_like(start),) for start in starts)
+    slots = tuple(() if update.is_plain_sgd else (torch.zeros_like(start),) for start in starts)
     stacked = StackedClientParameters(weights, tuple(starts), slots)
-    update = _choose_settings(is_plain_sgd)
     size = x.shape[1] // 2
     scale = x.new_full((1, size), 1 / size)
     first = stepper.step(stacked, LocalStepMinibatches(x[:, :size], y[:, :size], scale), update)
@@ -76,8 +84,7 @@ def _take_two_steps(
 
 @cache
 def _choose_settings(is_plain_sgd: bool) -> OptimizerStepSettings:
-    # With a small rate, the weights would absorb the last bits of the gradients.
-    work = LocalTrainingConfig(lr=0.3)
+    work = LocalTrainingConfig(lr=RATE)
     if not is_plain_sgd:
         work = replace(work, momentum=0.9, weight_decay=0.1, proximal_mu=0.1)
     return OptimizerStepSettings.from_config(work)

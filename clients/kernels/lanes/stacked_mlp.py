@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cache
-from itertools import pairwise
+from itertools import groupby, pairwise
 
 import numpy as np
 import numpy.typing as npt
@@ -66,14 +66,8 @@ class MlpTrainingStepper:
             # This must precede the change of the weights.
             previous_error = _backpropagate_linear_and_relu(error, weights[depth], inputs[depth]) if depth else error
             if update.is_plain_sgd:
-                decay_factor = 1.0 - update.rate * update.decay
-                _update_weights(weights[depth], error, inputs[depth], update.rate, decay_factor)
-                if update.decay:
-                    biases[depth].mul_(decay_factor)
-                biases[depth].sub_(error.sum(1), alpha=update.rate)
-                if stacked.shift:
-                    weights[depth].sub_(stacked.shift[2 * depth], alpha=update.rate)
-                    biases[depth].sub_(stacked.shift[2 * depth + 1], alpha=update.rate)
+                shift = stacked.shift[2 * depth : 2 * depth + 2]
+                self._update_layer(update, weights[depth], biases[depth], error, error.sum(1), inputs[depth], *shift)
             else:
                 # The bias comes first, because the list is reversed below.
                 gradients += [error.sum(1), torch.bmm(error.mT, inputs[depth])]
@@ -81,6 +75,45 @@ class MlpTrainingStepper:
         if gradients:
             stacked.apply_gradients(update, tuple(reversed(gradients)))
         return losses
+
+    def _update_layer(self, update: OptimizerStepSettings, *tensors: Tensor) -> None:
+        _take_sgd_step(update.rate, update.decay, *tensors)
+
+
+class MultiRateStepper(MlpTrainingStepper):
+    """Takes plain SGD steps with a learning rate for each client, so that the trials of a search can share a batch."""
+
+    def __init__(self, layout: Layout, loss: Loss, rates: Sequence[float]) -> None:
+        super().__init__(layout, loss)
+        self._rates = rates
+
+    def _update_layer(self, update: OptimizerStepSettings, *tensors: Tensor) -> None:
+        # Each rate needs a product of its own, because scaling an operand instead would round differently.
+        spans = [(rate, len([*same])) for rate, same in groupby(self._rates[: tensors[0].shape[0]])]
+        rates, sizes = zip(*spans, strict=True)
+        for rate, *parts in zip(rates, *(tensor.split_with_sizes(sizes) for tensor in tensors), strict=True):
+            _take_sgd_step(rate, update.decay, *parts)
+
+
+def _take_sgd_step(
+    rate: float,
+    decay: float,
+    weight: Tensor,
+    bias: Tensor,
+    error: Tensor,
+    bias_gradient: Tensor,
+    inputs: Tensor,
+    *shift: Tensor,
+) -> None:
+    """Update one layer in place. `shift` is empty, or holds the drift corrections of the weight and the bias."""
+    decay_factor = 1.0 - rate * decay
+    _update_weights(weight, error, inputs, rate, decay_factor)
+    if decay:
+        bias.mul_(decay_factor)
+    bias.sub_(bias_gradient, alpha=rate)
+    if shift:
+        weight.sub_(shift[0], alpha=rate)
+        bias.sub_(shift[1], alpha=rate)
 
 
 def _update_weights(weight: Tensor, error: Tensor, inputs: Tensor, rate: float, decay_factor: float = 1.0) -> None:
@@ -129,6 +162,12 @@ class MultiLaneCrossEntropy(CrossEntropy):
         if (rows, padded_size) not in self._remainders:
             self._remainders[rows, padded_size] = find_examples_left_over_by_simd(self.lanes[:rows], padded_size, width)
         return log_softmax(front, self._remainders[rows, padded_size], width)
+
+
+def build_joined_stepper(layout: Layout, lanes: Integers, rates: Sequence[float]) -> MlpTrainingStepper:
+    """Return the stepper for a batch of joined lanes on a CPU, given each client's lane and learning rate."""
+    loss = MultiLaneCrossEntropy(lanes=lanes)
+    return MlpTrainingStepper(layout, loss) if len(set(rates)) == 1 else MultiRateStepper(layout, loss, rates)
 
 
 def log_softmax(front: Tensor, remainder: Integers, simd_width: int) -> Tensor:
