@@ -22,8 +22,11 @@ from fedsim.store.sqlalchemy_engines import check_database_setup
 
 log = logging.getLogger(__name__)
 
-BATCH_S_PER_RUN, MAX_BATCH_S = 0.05, 2.0
-"""To save transactions, events are batched for this many seconds per active run, and for at most this long."""
+BATCH_S_PER_RUN, MAX_BATCH_S = 0.5, 5.0
+"""Events are batched for this many seconds per further run of the process, and for at most this long.
+
+A transaction costs as much as several rounds of a small run.
+"""
 
 
 class DatabaseSink(SpoolingSink):
@@ -48,7 +51,8 @@ class DatabaseSink(SpoolingSink):
         self._runs.update(starts)
         self._shared.starts |= starts
         super().write(events)
-        self.interval_s = max(Sink.interval_s, min(MAX_BATCH_S, BATCH_S_PER_RUN * len(self._shared.starts)))
+        others = len(self._shared.starts) - 1
+        self.interval_s = max(Sink.interval_s, min(MAX_BATCH_S, BATCH_S_PER_RUN * others))
 
     def close(self) -> None:
         """Try once more to write the buffered events to the database, and warn if any remain."""

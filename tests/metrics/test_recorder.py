@@ -343,7 +343,7 @@ def test_the_runs_of_a_process_share_one_connection_and_the_last_one_closes_it(f
     for number, sink in enumerate(sinks):
         sink.write([started(f"run-{number}"), done(1, f"run-{number}")])
     assert count_open_handles(file) == 1
-    assert sinks[0].interval_s < sinks[-1].interval_s <= 2.0  # the more there are, the fewer transactions each has
+    assert sinks[0].interval_s < sinks[-1].interval_s <= 5.0  # the more there are, the fewer transactions each has
     for sink in sinks:
         assert count_open_handles(file) == 1
         sink.close()
