@@ -56,7 +56,7 @@ from fedsim.study.strategy_lists import (
     merge_scenario_errors,
     replace_strategy,
 )
-from fedsim.study.workers import validate_runs_in_worker
+from fedsim.study.workers import WorkerPool, validate_runs_in_worker
 from fedsim.system.signals import StopSignals, get_stop_signals
 
 log = logging.getLogger(__name__)
@@ -269,7 +269,8 @@ def run_comparison(
     if any(part.grid is not None and part.grid.request.budget for part in parts):
         runner = runner.expecting(predicted)
     runner.announce(predicted)
-    _tune(parts, runner, last, on_result)
+    with WorkerPool() as pool:
+        _tune(parts, replace(runner, pool=pool), last, on_result)
     plan = [(part, label, run) for part in parts for label, run in part.plan_runs(study.seeds)]
     runs = [run for _, _, run in plan]
     styles: dict[str, int] = {}

@@ -19,7 +19,7 @@ from fedsim.study.run_execution import (
     explain_why_runs_are_repeated,
     split_finished_and_pending_runs,
 )
-from fedsim.study.workers import run_study_jobs
+from fedsim.study.workers import WorkerPool, run_study_jobs
 from fedsim.system.signals import StopSignals
 
 
@@ -52,6 +52,7 @@ class StudyRunner:
     preload: Sequence[str] = ()
     journal: Journal | None = None
     progress: Progress | None = None
+    pool: WorkerPool | None = None
 
     def run(
         self,
@@ -97,13 +98,14 @@ class StudyRunner:
             allow_in_process=self.allow_in_process,
             preload=self.preload,
             on_progress=self.on_progress if self.progress is None else None,
+            # An idle worker must not hold a GPU or a Ray session.
+            pool=self.pool if _are_serial_on_local_cpu(plan) else None,
         )
         return [results[index] for index in range(len(plan))]
 
     def expecting(self, runs: Sequence[PlannedRun]) -> StudyRunner:
         """Choose the number of processes for all of a study's runs, if they come in batches too small to tell."""
-        is_local = all(run.cluster_address is None and run.scenario.engine.kind == "serial" for run in runs)
-        if not is_local or any(get_requested_device(run.scenario.engine) != "cpu" for run in runs):
+        if not _are_serial_on_local_cpu(runs):
             return self
         count = count_worker_processes(self.parallel, sum(run.scenario.rounds for run in runs), trains_in_process=True)
         return replace(self, parallel=count, allow_in_process=False) if count > 1 else self
@@ -117,3 +119,8 @@ class StudyRunner:
         """Send a progress message, unless the study is quiet."""
         if self.on_progress is not None:
             self.on_progress(text)
+
+
+def _are_serial_on_local_cpu(runs: Sequence[PlannedRun]) -> bool:
+    is_local = all(run.cluster_address is None and run.scenario.engine.kind == "serial" for run in runs)
+    return is_local and all(get_requested_device(run.scenario.engine) == "cpu" for run in runs)

@@ -47,6 +47,28 @@ from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder, is_ur
 from fedsim.system.signals import Stopped, StopSignals, get_stop_signals
 
 
+class WorkerPool:
+    """Worker processes that live until the end of a `with` block, so that a search starts them only once."""
+
+    def __init__(self) -> None:
+        self._workers: list[_StudyWorker] = []
+
+    def __enter__(self) -> WorkerPool:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for worker in self._workers:  # Signal all workers before waiting for any, so that they save concurrently.
+            worker.request_exit()
+        for worker in self._workers:
+            worker.stop()
+
+    def get_workers(self, count: int, signals: StopSignals, hosts: int, gpus: Sequence[str]) -> list[_StudyWorker]:
+        """Return `count` workers. The other arguments apply to those that are new."""
+        for number in range(len(self._workers), count):
+            self._workers.append(_StudyWorker(signals, hosts, gpus[number % len(gpus)] if gpus else None))
+        return self._workers[:count]
+
+
 def run_in_workers(
     groups: Sequence[JobsByIndex],
     parallel: int,
@@ -54,6 +76,7 @@ def run_in_workers(
     on_result: ResultCallback,
     preload: Sequence[str] = (),
     gpus: Sequence[str] = (),
+    pool: WorkerPool | None = None,
 ) -> None:
     """Execute groups of training runs in worker processes.
 
@@ -68,12 +91,12 @@ def run_in_workers(
     on_result : called with each run's index and result.
     preload : modules to import for later use while this process waits for the workers.
     gpus : values of CUDA_VISIBLE_DEVICES, which are assigned to the workers in turn.
+    pool : the workers to use and to leave running. By default, they end with this call.
     """
     hosts = estimate_max_worker_processes([job.scenario for group in groups for job in group.values()])
-    count = min(parallel, len(groups))
-    workers = [_StudyWorker(signals, hosts, gpus[number % len(gpus)] if gpus else None) for number in range(count)]
     waiting = deque(groups)
-    try:
+    with WorkerPool() as own:
+        workers = (pool or own).get_workers(min(parallel, len(groups)), signals, hosts, gpus)
         with signals.install_handlers():
             for worker in workers:
                 worker.send_jobs(waiting.popleft())
@@ -89,11 +112,6 @@ def run_in_workers(
                 for worker in workers:
                     if not worker.is_busy and waiting:
                         worker.send_jobs(waiting.popleft())
-    finally:
-        for worker in workers:  # Signal all workers before waiting for any, so that they save concurrently.
-            worker.request_exit()
-        for worker in workers:
-            worker.stop()
 
 
 def run_study_jobs(
@@ -106,6 +124,7 @@ def run_study_jobs(
     allow_in_process: bool = False,
     preload: Sequence[str] = (),
     on_progress: Callable[[str], None] | None = None,
+    pool: WorkerPool | None = None,
 ) -> None:
     """Execute the runs of a comparison or sweep in this process, in worker processes or on a Ray cluster.
 
@@ -120,6 +139,7 @@ def run_study_jobs(
         Python objects without a source file, such as a class defined in a notebook, always runs in this process.
     preload : modules that this process imports for later use while the workers run.
     on_progress : the callback for progress messages.
+    pool : worker processes that outlive this call.
     """
     for engine in (job.scenario.engine for job in jobs.values() if get_requested_device(job.scenario.engine) == "cuda"):
         from fedsim.engine.run.gpu_hosts import require_cuda_if_requested  # This loads PyTorch.
@@ -161,7 +181,7 @@ def run_study_jobs(
         on_progress(str(grouping))
     if not needs_this_process and not (allow_in_process and grouping.num_processes == 1):
         del runner  # Free its data, because the workers load their own.
-        run_in_workers(groups, grouping.num_processes, signals, on_result, preload, gpus)
+        run_in_workers(groups, grouping.num_processes, signals, on_result, preload, gpus, pool)
         return
     with signals.install_handlers(), runner:
         remaining = _run_in_this_process(groups, runner, on_result, can_move=not needs_this_process)

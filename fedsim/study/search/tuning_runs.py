@@ -46,11 +46,7 @@ class Trial:
 
     def read_curve(self, metric: str) -> dict[int, float]:
         """Return a metric's values by round."""
-        if metric not in self._curves:
-            name = self._resolve(metric)
-            rows = load_runs([self.outcome], [name])
-            rows = rows[rows["metric"] == name].sort_values("round")
-            self._curves[metric] = dict(zip(rows["round"].tolist(), rows["value"].tolist(), strict=True))
+        _load_curves([self], metric)
         return self._curves[metric]
 
     def read_last(self, metric: str, count: int, after: int = 0) -> list[float]:
@@ -60,6 +56,19 @@ class Trial:
         if count == 1 and self._resolve(metric) in self.outcome.final:
             return [float(self.outcome.final[self._resolve(metric)])]
         return [value for round, value in self.read_curve(metric).items() if round > after][-count:]
+
+
+def _load_curves(trials: Sequence[Trial], metric: str) -> None:
+    """Read the curves that the trials lack. Opening the database costs more than reading many curves."""
+    missing = [trial for trial in trials if metric not in trial._curves]
+    if not missing:
+        return
+    rows = load_runs([trial.outcome for trial in missing], [*{trial._resolve(metric) for trial in missing}])
+    curves: dict[tuple[str, str], dict[int, float]] = {}
+    for run, name, round, value in rows.sort_values("round")[["run", "metric", "round", "value"]].to_numpy().tolist():
+        curves.setdefault((str(run), name), {})[round] = value
+    for trial in missing:
+        trial._curves[metric] = curves.get((str(trial.outcome.summary.get("run")), trial._resolve(metric)), {})
 
 
 @dataclass
@@ -86,6 +95,7 @@ class TuningProgress:
             return self.grid.plan_first_batch()
         if self.grid.num_trials is None:
             return []
+        self._preload_curves()
         batch = []
         for label in self.grid.searches:
             if label not in self.unfinished:
@@ -93,6 +103,12 @@ class TuningProgress:
                 for point in self.grid.propose(label, scores, self._read_scale(label)):
                     batch += [(point, run) for run in self.grid.plan_trial(label, point, len(scores.get(point, ())))]
         return sorted(batch, key=lambda pair: pair[1].scenario.seed)
+
+    def _preload_curves(self) -> None:
+        # Recorded trials carry their curves, and may have no ID.
+        stored = [trial for trial in self.trials if trial.has_finished and trial.outcome.curves is None]
+        if self.grid.request.races or self.last > 1:
+            _load_curves(stored, self.metric)
 
     def _group_trials(self, label: str) -> dict[Point, list[Trial]]:
         groups: dict[Point, list[Trial]] = {}
