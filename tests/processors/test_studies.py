@@ -13,6 +13,7 @@ from fedsim.clients.kernels.lanes.joining_check import is_joining_exact
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.numeric_rules import RULES_BY_FORMAT
+from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
 from tests.clients.fakes import ragged
 from tests.clients.test_streams import assert_as_alone
@@ -99,6 +100,27 @@ def test_joined_lanes_of_clients_with_one_to_three_examples_equal_separate_lanes
     check()
 
 
+def build_lanes_with_rates(rates, cohorts, data, model, **work):
+    trainers = [Trainer(model, LocalTrainingConfig(lr=rate, **work), data, 1) for rate in rates]
+    return [lane for trainer, ids in zip(trainers, cohorts, strict=True) for lane in build_lanes(trainer, [ids])]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("examples", [15, pytest.param(200, marks=pytest.mark.full)])
+def test_joined_lanes_with_different_rates_equal_separate_lanes(examples):
+    cohort = st.sets(st.integers(0, 5), min_size=1, max_size=4).map(sorted)
+    runs = st.lists(st.tuples(st.sampled_from([0.3, 1.0, 0.05, 0.0]), cohort), min_size=4, max_size=8)
+
+    @settings(max_examples=examples, derandomize=True, database=None)
+    @given(COUNTS, st.sampled_from([1, 7]), FEATURES, HIDDEN, AMOUNTS, runs)
+    def check(counts, factor, features, hidden, amount, runs):
+        data = ragged((features,), factor * np.array(counts))
+        model = Mlp(hidden=hidden) if hidden else Linear()
+        assert_as_alone(build_lanes_with_rates(*zip(*runs, strict=True), data, model, **amount))
+
+    check()
+
+
 @pytest.fixture
 def batches(monkeypatch):
     """The number of lanes in each batch that trains. The check forgets its answers."""
@@ -142,6 +164,29 @@ def test_only_lanes_whose_products_would_change_stay_separate(owner, name, momen
     trainer = Trainer(Mlp(hidden=(16,)), work, ragged((8,), np.array([2, 2, 16, 16])), 1)
     assert_as_alone(build_lanes(trainer, [[0], [1], [2], [3]]))
     assert batches == [1, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("work", "is_exact", "expected"),
+    [
+        ({}, True, [3]),
+        ({}, False, [1, 2]),
+        ({"momentum": 0.5}, True, [1, 2]),
+        ({"rules": RULES_BY_FORMAT[4]}, True, [1, 2]),
+    ],
+)
+def test_rates_share_a_batch_only_if_that_keeps_the_bits(work, is_exact, expected, batches, monkeypatch):
+    update = stacked_mlp.MultiRateStepper._update_layer
+
+    def spoiled(self, settings, weight, *others):
+        update(self, settings, weight, *others)
+        weight.mul_(1 + 2**-23)
+
+    if not is_exact:
+        monkeypatch.setattr(stacked_mlp.MultiRateStepper, "_update_layer", spoiled)
+    data, cohorts = ragged((8,), np.full(4, 16)), [[0, 1], [0, 1], [2, 3]]
+    assert_as_alone(build_lanes_with_rates([0.3, 0.1, 0.3], cohorts, data, Mlp(hidden=(16,)), local_steps=2, **work))
+    assert sorted(batches) == expected
 
 
 def test_a_stored_run_still_joins_its_own_lanes_but_no_others(batches, monkeypatch):

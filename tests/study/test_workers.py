@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.cli import main
-from fedsim.study import forking
+from fedsim.study import forking, workers
 
 SCENARIO = """\
 name: workers
@@ -50,6 +50,22 @@ def test_data_dependent_error_is_the_same_with_and_without_workers(
         errors.append(capfd.readouterr().err)
     assert "s.yaml:8:" in errors[0]
     assert errors[0] == errors[1]
+
+
+@pytest.mark.slow
+def test_a_search_starts_its_workers_once_and_ends_them(tmp_path, monkeypatch, quick_studies):
+    started, start = [], workers._StudyWorker._start_process
+
+    def record(worker):
+        start(worker)
+        started.append(worker._process)
+
+    monkeypatch.setattr(workers._StudyWorker, "_start_process", record)
+    (tmp_path / "s.yaml").write_text(SCENARIO + "tune: {budget: 6}\n")
+    assert main(["compare", str(tmp_path / "s.yaml"), "--seeds", "1", "--parallel", "2", "--out", f"{tmp_path}/o"]) == 0
+    assert len([*tmp_path.glob("o/tuning/*/params.npz")]) == 6
+    # Two workers train the trials, and a third the compared run.
+    assert [process.is_running() for process in started] == [False] * 3
 
 
 @pytest.mark.parametrize(
