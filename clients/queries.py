@@ -8,9 +8,10 @@ from typing import Any
 from fedsim.clients.node import Node
 from fedsim.clients.personal import own_models
 from fedsim.clients.update_random_projection import project_updates, project_updates_for_probe
-from fedsim.system.remote_checkpoint_folder import call_node_with_remote_checkpoint
+from fedsim.system.remote_checkpoint_folder import call_node_with_remote_checkpoint, try_writing
 
 _FUNCTIONS: tuple[Callable[..., Any], ...] = (
+    try_writing,
     project_updates,
     project_updates_for_probe,
     own_models.compute_client_losses,

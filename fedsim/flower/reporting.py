@@ -25,6 +25,7 @@ from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.registry import accept_metric_names
 from fedsim.metrics.rounds_csv import RoundsCsvWriter
 from fedsim.metrics.sampling_summary import summarize_estimates
+from fedsim.metrics.sinks.remote import check_service_token
 from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.server.base import RoundResult
@@ -68,6 +69,8 @@ class Reporter:
             "folder": str(path),
             "store": resolve_run_database_address(path, scenario.metrics.store),
         }
+        if not deployment.rounds:
+            check_service_token(scenario.metrics.service, scenario.metrics.token_env)
         sinks = [*scenario.metrics.open(path), DatabaseSink(self._description["store"], path / SPOOL_FILE)]
         spread = "consensus_distance" if isinstance(scenario.strategy, PeerRule) else "update_variance"
         self._csv = RoundsCsvWriter(path / ROUNDS_FILE, (*COLUMNS, spread))

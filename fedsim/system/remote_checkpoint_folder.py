@@ -7,6 +7,7 @@ process.
 
 from __future__ import annotations
 
+import platform
 import secrets
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -22,6 +23,9 @@ Digests = dict[str, tuple[str, int]]
 """The SHA-256 digest and the size of each file, by name."""
 CHECK_ACCESS = "check_access"
 """The name under which `call_node_with_remote_checkpoint` tests a host's access to a URL."""
+SHARING_ADVICE = (
+    "each host saves its own clients' state, so set checkpoint.path to a folder that all machines share, or to a bucket"
+)
 
 
 def is_url(path: str) -> bool:
@@ -179,6 +183,20 @@ def hash_files(folder: Path) -> Digests:
     return digests
 
 
+def try_writing(node: Any, folder: str) -> str:
+    """Create a node's test file in a folder. If that fails, return this machine's name and the cause."""
+    try:
+        Path(folder, f"node-{node.index}.test").touch()
+    except OSError as error:
+        return _describe_failed_access(Path(folder), error)
+    return ""
+
+
+def _describe_failed_access(folder: Path, error: OSError) -> str:
+    is_hidden = isinstance(error, FileNotFoundError) and not folder.exists()
+    return f"the machine {platform.node()} ({'it does not share the folder' if is_hidden else error.strerror})"
+
+
 def call_node_with_remote_checkpoint(node: Any, method: str, arguments: Sequence[Any]) -> Any:
     """Call the named method of a node (a group of clients), and transfer its checkpoint files if they are remote.
 
@@ -187,7 +205,14 @@ def call_node_with_remote_checkpoint(node: Any, method: str, arguments: Sequence
     restore, and uploaded from it after a save.
     """
     if not arguments or not isinstance(arguments[0], RemoteCheckpointFolder):
-        return getattr(node, method)(*arguments)
+        try:
+            return getattr(node, method)(*arguments)
+        except FileNotFoundError as error:
+            # A machine that joined during the run has not been checked.
+            if method not in ("save", "restore") or arguments[0] is None or arguments[0].exists():
+                raise
+            machine = _describe_failed_access(arguments[0], error)
+            raise DiskError(f"{arguments[0].parent} cannot be reached from {machine}; {SHARING_ADVICE}") from error
     remote, *rest = arguments
     if method == CHECK_ACCESS:
         return remote.check_protocol().check_access()

@@ -15,6 +15,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -46,6 +47,8 @@ niceness of 15 a host would get a thirtieth of a core beside two busy processes.
 AUTH_VARIABLES = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN")
 JOB_CONFIG_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Set by `ray job submit`. It refers to files stored in the job's cluster, which a local session cannot fetch."""
+JOB_STOP_VARIABLE = "RAY_JOB_STOP_WAIT_TIME_S"
+"""The seconds between the SIGTERM and the SIGKILL of `ray job stop`. The job's supervisor reads it, not the job."""
 START_TIMEOUT_S = 300.0
 """Time limit for a session to start while its processes are alive."""
 SKIPPED_SERVICES = ("start_monitor", "start_api_server", "start_log_monitor")
@@ -122,12 +125,14 @@ def open_ray_session(
 
     Raises
     ------
-    ClusterLostError : Ray does not start, or the cluster is unreachable or has another version of Ray or Python.
+    ClusterLostError : Ray does not start, or the cluster is unreachable, rejects the token, or has another version of
+        Ray or Python.
     CapacityError : the machine lacks the resources to start Ray.
     """
     os.environ.update({name: os.environ.get(name, value) for name, value in FIXED_ENVIRONMENT.items()})
     import ray
 
+    _warn_if_job_cannot_save()
     folder = Path(tempfile.mkdtemp(prefix="fs-", dir=choose_ray_temp_folder())) if address == "local" else None
     reaper_process = None if folder is None else _start_cleanup_process(folder)
     options: dict[str, Any] = {"namespace": "fedsim", "log_to_driver": False, "logging_level": logging.ERROR}
@@ -144,7 +149,7 @@ def open_ray_session(
             warnings.simplefilter("ignore")  # Ray's warnings about its future versions
             _mute_lost_worker_warnings()
             if folder is None:
-                ray.init(address=address, **options)
+                _join_cluster(address, options)
             else:
                 os.environ.pop(JOB_CONFIG_VARIABLE, None)
                 _configure_ray_environment(
@@ -182,6 +187,38 @@ def open_ray_session(
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", ResourceWarning)
                 gc.collect()  # collect Ray's process objects here, where their warnings are suppressed
+
+
+def _join_cluster(address: str, options: dict[str, Any]) -> None:
+    import ray
+    from ray.exceptions import AuthenticationError
+
+    try:
+        ray.init(address=address, **options)
+    except (AuthenticationError, ConnectionError) as error:
+        # Ray reports a rejected token as a failed connection. Only the text of the cause tells them apart.
+        if isinstance(error, ConnectionError) and AuthenticationError.__name__ not in str(error.__cause__):
+            raise
+        if os.environ.get("RAY_AUTH_MODE", "").lower() != "token":
+            problem = "needs a token, but RAY_AUTH_MODE is not `token`"
+        elif isinstance(error, ConnectionError):
+            sources = [name for name in ("RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH") if os.environ.get(name)]
+            problem = f"rejects the token from {sources[0] if sources else '~/.ray/auth_token'}"
+        else:
+            problem = "cannot be joined, because RAY_AUTH_MODE asks for a token and there is none"
+        raise ClusterLostError(
+            f"the Ray cluster at {address} {problem}; set RAY_AUTH_MODE and RAY_AUTH_TOKEN as on the cluster's head"
+        ) from error
+
+
+@cache
+def _warn_if_job_cannot_save() -> None:
+    if JOB_CONFIG_VARIABLE in os.environ and JOB_STOP_VARIABLE not in os.environ:
+        ray_output.warning(
+            "`ray job stop` would kill this job after 3 s, which may be too soon to save a checkpoint; submit it with "
+            """--runtime-env-json '{"env_vars": {"%s": "60"}}'""",
+            JOB_STOP_VARIABLE,
+        )
 
 
 def _configure_ray_environment(environment: dict[str, str]) -> None:

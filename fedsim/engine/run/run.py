@@ -45,6 +45,7 @@ from fedsim.metrics.client_values import read_client_values
 from fedsim.metrics.output_paths import locate_database_from_summary, resolve_run_database_address
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.sinks.base import Sink
+from fedsim.metrics.sinks.remote import check_service_token
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import Scenario, dump, scenario_hash, slugify
 from fedsim.scenario.checks.warnings import explain_equal_client_weights
@@ -249,6 +250,9 @@ def open_new_run(
 ) -> Iterator[RunSession]:
     """Create and lock the folder of a new run, and yield the `RunSession` with which the caller trains it."""
     require_cuda_if_requested(scenario.engine)
+    # The driver of a study on a cluster has checked the token, and keeps it.
+    if options.get("destination") is None:
+        check_service_token(scenario.metrics.service, scenario.metrics.token_env)
     experiment = build_experiment(scenario, data, inputs)
     log_warnings(experiment)
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.

@@ -74,6 +74,7 @@ from fedsim.engine.run.run_description import (
     format_scenario_header,
     summarize_timing,
 )
+from fedsim.engine.run.storage_check import check_storage
 from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, list_csv_columns, list_reported_metrics
 from fedsim.metrics.declarations import record_declarations
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -96,7 +97,7 @@ from fedsim.scenario.sections import get_requested_device, requires_deterministi
 from fedsim.store.missing_rounds import find_missing_rounds, read_round_events
 from fedsim.store.sink import DatabaseSink, LocalBufferFileSink
 from fedsim.system.files import atomic_write
-from fedsim.system.remote_checkpoint_folder import CHECK_ACCESS, Digests, RemoteCheckpointFolder
+from fedsim.system.remote_checkpoint_folder import Digests, RemoteCheckpointFolder
 from fedsim.system.signals import Stopped, StopSignals
 
 if TYPE_CHECKING:
@@ -342,12 +343,7 @@ class RunSession:
             )
             custom_metrics = [metric for metric in map(find_metric, reported) if metric.of is not None]
             loop.features = tuple(list_features(loop, custom_metrics, self.callbacks))
-            if isinstance(self.checkpoint_location, RemoteCheckpointFolder) and isinstance(grid, WorkerPoolGrid):
-                # Hosts upload their own files, and their machines may lack the driver's credentials.
-                grid.call_nodes(
-                    CHECK_ACCESS,
-                    {nodes[0]: (self.checkpoint_location.parent,) for nodes in grid.nodes_by_host if nodes},
-                )
+            self._check_storage(grid)
             self._restore_training_state(loop, self.restored_checkpoint, discard_later=not self.is_new)
             self.engine_description = grid.describe_backend_and_device()
             stack.callback(lambda: self.engine_description.update(grid.count_placements()))
@@ -381,6 +377,19 @@ class RunSession:
             if loop.stop_reason is not None:
                 self._log_message_as_run_event(loop.stop_reason, kind=loop.status, round=loop.last_round)
             return loop.status
+
+    def _check_storage(self, grid: NodeGrid) -> None:
+        rounds = self.scenario.rounds
+        every = self.scenario.checkpoint and self.scenario.checkpoint.every
+        check_storage(
+            self.experiment,
+            grid,
+            self.folder.path.absolute(),
+            self.checkpoint_location,
+            self.warn,
+            needs_checkpoints=bool(every and every <= rounds) or self._needs_final_checkpoint(rounds),
+            is_flower_app=self.flower is not None,
+        )
 
     def _needs_final_checkpoint(self, last: int) -> bool:
         """Return whether a finished run must save a last checkpoint, so that it can be resumed for more rounds."""

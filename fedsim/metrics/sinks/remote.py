@@ -8,6 +8,8 @@ import logging
 import os
 import ssl
 from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from functools import cache
 from pathlib import Path
 from urllib.parse import SplitResult, urlsplit
 
@@ -99,9 +101,7 @@ class HttpSink(SpoolingSink):
         If the service has closed an idle connection, reconnect once.
         """
         body = f"[{','.join(batch)}]".encode()
-        headers = {"content-type": "application/json", "user-agent": "fedsim"}
-        if self._token is not None:
-            headers["authorization"] = f"Bearer {self._token}"
+        headers = _build_headers(self._token)
         reused = self._connection is not None
         try:
             status, text = self._send_request(body, headers)
@@ -152,6 +152,37 @@ def read_access_token(token_env: str | None) -> str | None:
     if not (token.isascii() and token.isprintable()):
         raise ScenarioError(f"metrics.token_env: the token in {token_env} must be printable ASCII")
     return token
+
+
+def check_service_token(url: str | None, token_env: str | None) -> None:
+    """Raise ScenarioError if the service at `url` rejects the token in the environment variable `token_env`.
+
+    A service that does not answer passes, because a run spools its events until the service is back.
+    """
+    if url is not None:
+        _try_token(url, token_env, read_access_token(token_env))
+
+
+# Otherwise, each run of a study would wait for a service that does not answer. A rejection is not cached.
+@cache
+def _try_token(url: str, token_env: str | None, token: str | None) -> None:
+    parts = parse_service_url(url)
+    with (
+        suppress(OSError, UnicodeError, http.client.HTTPException),
+        closing(_create_connection(parts, TIMEOUT_S)) as connection,
+    ):
+        connection.request("POST", parts.path.rstrip("/") + EVENTS_ROUTE, b"[]", _build_headers(token))
+        with connection.getresponse() as response:
+            if response.status != http.client.UNAUTHORIZED:
+                return
+        if token_env is None:
+            raise ScenarioError(f"metrics.token_env: {url} needs a token; name the environment variable that holds it")
+        raise ScenarioError(f"metrics.token_env: {url} rejects the token in {token_env}; set it to the service's token")
+
+
+def _build_headers(token: str | None) -> dict[str, str]:
+    headers = {"content-type": "application/json", "user-agent": "fedsim"}
+    return headers if token is None else headers | {"authorization": f"Bearer {token}"}
 
 
 def split_events_into_batches(events: Sequence[Event]) -> Iterator[list[str]]:
