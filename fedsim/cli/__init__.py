@@ -30,6 +30,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "resume": ("fedsim.cli.run.resume:resume", "Continue a stopped run from its last checkpoint."),
     "verify": ("fedsim.cli.study.verify:verify", "Rerun some rounds and check that the results are identical."),
     "check": ("fedsim.cli.study.check:check", "Run conformance checks on a strategy or another plugin."),
+    "doctor": ("fedsim.cli.study.doctor:doctor", "Test the installation, its GPUs or a Ray cluster."),
     "compare": ("fedsim.cli.study.compare:compare", "Compare strategies, with paired tests over seeds."),
     "sweep": ("fedsim.cli.study.sweep:sweep", "Run a grid or a hyperparameter search from `sweep:`."),
     "phase": ("fedsim.cli.study.phase:phase", "Show which strategy is best across a grid of two settings."),

@@ -110,6 +110,12 @@ def test_a_wheel_from_the_source_distribution_runs_by_itself(source: Path, tmp_p
         compiler == "cc"
     )
     commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=source.parent / "checkout")
+    if compiler == "cc":
+        doctor = [sys.executable, "-m", "fedsim", "doctor"]
+        done = subprocess.run(doctor, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+        assert commit.decode() in done.stdout
+        assert re.search(r"ok +CNN +native .* ok +processes .* ok +ray ", done.stdout, re.DOTALL)
     code = "from fedsim.system.versions import read_commit; print(read_commit())"
     assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=env) == commit
     old = [sys.executable, "-c", "from strategies.fedavg import FedAvg; from clients import kernels"]

@@ -1,0 +1,1 @@
+"""`fedsim doctor`: test an installation. Start at `examination.py`."""

@@ -1,0 +1,139 @@
+"""The short runs that test a device, and how their results are judged. A trial is an ordinary run of a scenario."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.study.doctor.machine import confirm_real_gpu
+from fedsim.study.doctor.report import Outcome, describe_error
+
+TOLERANCE = 1e-4
+"""The largest difference from the reference in a parameter or the test loss. Rounding causes about 1e-7."""
+
+# The runs are short and the models shallow, because training amplifies differences in rounding.
+BASE: dict[str, Any] = {
+    "name": "doctor",
+    "rounds": 4,
+    "data": {"dataset": "digits", "clients": 8, "partition": {"kind": "dirichlet", "alpha": 1.0}},
+    "model": {"name": "mlp", "hidden": [16]},
+    # The default budget depends on how many hosts share a GPU.
+    "client": {"local_steps": 2, "batch_size": 8, "lr": 0.1, "lane_bytes": 64 << 20},
+    "participation": {"kind": "bernoulli", "probabilities": 0.6},
+    "evaluate": {"every": 4},
+}
+TRIALS: dict[str, dict[str, Any]] = {
+    "FedAvg": {"strategy": {"name": "fedavg"}},
+    "FedVARP": {"strategy": {"name": "fedvarp"}},
+    "FedStale": {"strategy": {"name": "fedstale", "beta": 0.5}},
+    "FedAU": {"strategy": {"name": "fedau"}},
+    "gossip": {"strategy": {"name": "gossip", "preset": "churn"}},
+    "CNN": {"strategy": {"name": "fedavg"}, "model": {"name": "cnn", "channels": [8, 16], "dense": [16]}},
+}
+ENGINE_TRIAL = "FedVARP"
+
+
+@dataclass(frozen=True)
+class Trained:
+    """The end of a trial. `training` describes the kernel."""
+
+    params: npt.NDArray[np.float32]
+    test_loss: float
+    training: str
+
+    def measure_difference(self, other: Trained, *, with_loss: bool = True) -> float:
+        """Return the largest difference between two results, which is NaN if either has a NaN."""
+        loss = self.test_loss - other.test_loss if with_loss else 0.0
+        return float(np.abs(np.append(self.params - other.params, loss)).max())
+
+
+Result = Trained | str
+"""The end of a trial, or its error."""
+
+
+@dataclass(frozen=True)
+class DeviceResults:
+    """Two results of each trial on one device. `driver` is the result of `confirm_real_gpu`."""
+
+    trials: dict[str, tuple[Result, Result]]
+    driver: str | None
+
+
+def train(name: str, engine: Mapping[str, Any], **client: Any) -> Result:
+    """Run one trial in a temporary folder."""
+    from fedsim.engine.run.folder import PARAMS_FILE
+    from fedsim.engine.run.run import execute_run
+    from fedsim.scenario import from_dict
+
+    scenario = BASE | TRIALS[name] | {"engine": {"nodes": 2, **engine}, "client": BASE["client"] | client}
+    try:
+        with TemporaryDirectory(prefix="fedsim-doctor-") as folder:
+            run = execute_run(from_dict(scenario), out=Path(folder, "run"))
+            with np.load(run.folder / PARAMS_FILE) as arrays:
+                parts = [arrays[tensor].ravel() for tensor in arrays.files]
+    except Exception as error:
+        return describe_error(error)
+    return Trained(np.concatenate(parts), run.final["test_loss"], run.summary["engine"]["training"])
+
+
+def train_references() -> dict[str, Result]:
+    """Run each trial on the CPU with PyTorch's autograd, one client at a time."""
+    return {name: train(name, {"kind": "serial", "device": "cpu"}, kernel="torch", lane=1) for name in TRIALS}
+
+
+def train_on_device(device: str) -> DeviceResults:
+    """Run each trial twice, with the kernel that a user's run would get."""
+    from fedsim.clients.gpu import require_cuda, translate_gpu_errors
+    from fedsim.clients.kernels.native.library import describe_library
+
+    driver = None
+    if device == "cuda":
+        require_cuda()
+        with translate_gpu_errors():
+            driver = confirm_real_gpu()
+    engine = {"kind": "serial", "device": device}
+    trials = {}
+    for name in TRIALS:
+        # Under `auto`, PyTorch would silently replace a native library that computes wrongly.
+        kernel = "native" if name == "CNN" and device == "cpu" and describe_library() else "auto"
+        trials[name] = train(name, engine, kernel=kernel), train(name, engine, kernel=kernel)
+    return DeviceResults(trials, driver)
+
+
+def judge_trial(first: Result, second: Result, reference: Result) -> tuple[Outcome, str]:
+    """Compare a trial with its repetition and with the reference."""
+    if isinstance(first, str):
+        return Outcome.FAILED, first
+    if isinstance(second, str):
+        return Outcome.FAILED, f"the repetition failed: {second}"
+    if isinstance(reference, str):
+        return Outcome.FAILED, f"the reference on the CPU failed: {reference}"
+    error, change = first.measure_difference(reference), first.measure_difference(second)
+    kernel = first.training.partition(",")[0]
+    repetition = f"a repetition differs by {change:.0e}" if change else "repeats bit for bit"
+    text = f"{kernel} kernel; {error:.0e} from the reference; {repetition}"
+    # These models get the plain loop only if their kernel failed the run's own comparison with `torch.optim`.
+    if kernel == "sequential":
+        return Outcome.FAILED, f"{text}; the faster kernel was rejected: {first.training.partition('(')[2][:-1]}"
+    return Outcome.OK if error <= TOLERANCE and not change else Outcome.FAILED, text
+
+
+def judge_engine(result: Result, serial: list[Result]) -> tuple[Outcome, str]:
+    """Compare an engine's result with those of the serial engine on each kind of device that its hosts may have had."""
+    if isinstance(result, str):
+        return Outcome.FAILED, result
+    # The driver may evaluate, on a processor of another kind.
+    differences = [result.measure_difference(other, with_loss=False) for other in serial if isinstance(other, Trained)]
+    if not differences:
+        return Outcome.FAILED, "it ran, but there is no result of the serial engine to compare with"
+    if min(differences) == 0:
+        return Outcome.OK, "equals the serial engine bit for bit"
+    if len(serial) > 1 and min(differences) <= TOLERANCE:
+        return Outcome.OK, f"{min(differences):.0e} from the serial engine, on devices of several kinds"
+    return Outcome.FAILED, f"differs from the serial engine by {min(differences):.0e}"
