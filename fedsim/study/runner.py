@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Protocol
 
 from fedsim.analysis.run_result import RunResult
+from fedsim.metrics.sinks.remote import check_service_token
 from fedsim.scenario.sections import get_requested_device
 from fedsim.study.cards.progress import Progress
 from fedsim.study.copied_runs import copy_finished_runs
@@ -75,6 +76,8 @@ class StudyRunner:
                 elif (recalled := self.journal.recall(run, jobs[index])) is not None:
                     results[index] = recalled
                     del jobs[index]
+        for job in jobs.values():
+            check_service_token(job.scenario.metrics.service, job.scenario.metrics.token_env)
         on_start(dict(results), jobs)
         if self.progress is not None:
             self.progress.skip(sum(plan[index].scenario.rounds for index in results))

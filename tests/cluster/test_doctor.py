@@ -20,12 +20,12 @@ def wait_for(lab, machine):
 
 
 @pytest.mark.full
-def test_each_kind_of_device_is_tested_once_and_a_machine_without_its_gpu_fails(lab):
+def test_each_kind_of_device_is_tested_once_and_a_machine_without_its_gpu_fails(lab, tmp_path):
     spare = lab.join(lab.add_spare(), gpus=1, setup="export SIMULATED_CUDA_COUNT=0")
     lab.call(wait_for, lab, spare)
     done = lab.fedsim("doctor", "--address", lab.address, "--device", "cuda")
     report = done.stdout
-    print(report, done.stderr)
+    (tmp_path / "report.txt").write_text(report)
     assert done.returncode == 1, report + done.stderr
     assert re.findall(r"^  FAIL +(\w+)", report, re.MULTILINE) == ["GPUs"], report
     assert re.findall(r"^  ok +(\w+)", report, re.MULTILINE) == ["versions", *TRIALS, *TRIALS, "ray"]

@@ -16,7 +16,7 @@ PRODUCTS = ("mm", "bmm", "addmm", "baddbmm", "baddbmm_", "convolution")
 
 
 class Fault(TorchDispatchMode):
-    """Scales the results of some operations on the GPU by 1 + error, where the error grows by `drift` with each call."""
+    """Scales the results of some operations on the GPU by 1 + error. The error grows by `drift` with each call."""
 
     def __init__(self, operations, error, drift):
         super().__init__()
