@@ -1,9 +1,10 @@
 """Compare the CPU time of a GPU run in this version of fedsim and in another, on the simulated CUDA device.
 
     git worktree add --detach /tmp/other 2f7f2e26
-    python -m benchmarks.gpu_overhead --other /tmp/other [--turns 3]
+    python -m benchmarks.gpu_overhead --other /tmp/other [--turns 3] [--large]
 
 The workload is an MLP 784-200-10 with 100 of 200 clients per round, on 4 nodes and one host in the driver's process.
+`--large` selects the large workload of `benchmarks.round_cost`, with FedAvg and FedVARP.
 The simulated device computes on the CPU and counts that time. The rest of the process's CPU time is what a real GPU
 could not take over: the server's step, Python, staging copies, and any work that is left on the CPU. Each figure is the
 median over the rounds after a warm-up, and each ratio is the median over alternating runs.
@@ -23,12 +24,12 @@ from statistics import median
 from typing import Any
 
 from benchmarks.report import circumstances
+from benchmarks.round_cost.workloads import LARGE
 from benchmarks.workloads import WORKLOADS
 from tests.gpu import simulated_cuda
 
 WORKLOAD = replace(WORKLOADS["W2"], clients=200, cohort=100)
 STRATEGIES = ("fedavg", "fedstale", "scaffold")
-WARM_UP, ROUNDS = 4, 9
 HERE = Path(__file__).resolve().parents[1]
 
 # Earlier releases have no `engine.device`, so both versions are given the device in the same way: in the hosts' plan.
@@ -57,7 +58,7 @@ def measure(root: Path, scenarios: list[dict[str, Any]]) -> list[dict[str, float
     done = subprocess.run(
         command, cwd=root, env=environment | {"PYTHONPATH": os.pathsep.join(paths)}, check=True, stdout=subprocess.PIPE
     )
-    runs = [json.loads(line)[WARM_UP:] for line in done.stdout.splitlines()]
+    runs = [rounds[len(rounds) // 2 :] for rounds in map(json.loads, done.stdout.splitlines())]
     assert all(one["ops"] for rounds in runs for one in rounds), "the clients did not train on the device"
     return [
         {
@@ -74,13 +75,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--other", type=Path, required=True, help="a checkout of the other version")
     parser.add_argument("--turns", type=int, default=3)
+    parser.add_argument("--large", action="store_true")
     options = parser.parse_args()
+    workload, strategies, rounds = (LARGE, ("fedavg", "fedvarp"), 5) if options.large else (WORKLOAD, STRATEGIES, 9)
     with tempfile.TemporaryDirectory() as folder:
-        common = WORKLOAD.scenario(WORKLOAD.write(Path(folder) / "data.npz"), ROUNDS, {"kind": "serial", "nodes": 4})
-        scenarios = [common | {"strategy": {"name": name}} for name in STRATEGIES]
+        common = workload.scenario(workload.write(Path(folder) / "data.npz"), rounds, {"kind": "serial", "nodes": 4})
+        scenarios = [common | {"strategy": {"name": name}} for name in strategies]
         turns = [[measure(root, scenarios) for root in (options.other.resolve(), HERE)] for _ in range(options.turns)]
     print("| strategy | CPU ms outside the device | ratio | MB to the host | MB to the device |\n|---|---|---|---|---|")
-    for place, name in enumerate(STRATEGIES):
+    for place, name in enumerate(strategies):
         pairs = [(other[place], this[place]) for other, this in turns]
         ms, down, up = (
             " -> ".join(f"{median(pair[side][key] for pair in pairs):.1f}" for side in (0, 1))

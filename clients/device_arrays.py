@@ -13,6 +13,7 @@ User code never sees a `NumpyLikeGpuArray`: custom client hooks and codecs recei
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from math import prod
 from typing import Any, cast
@@ -22,6 +23,8 @@ import numpy.typing as npt
 import torch
 from numpy.lib.mixins import NDArrayOperatorsMixin
 from torch import Tensor
+
+from fedsim.core.column_blocks import BLOCK
 
 Array = npt.NDArray[Any]
 """A NumPy array, or a `NumpyLikeGpuArray` that stands in for one."""
@@ -53,9 +56,13 @@ def get_gpu_tensor(array: object) -> Tensor | None:
 
 def upload_to_gpu(array: Array, device: torch.device) -> Tensor:
     """Copy a NumPy array to a GPU through pinned memory, which does not make the CPU wait for the GPU."""
+    return _pin(array).to(device, non_blocking=True)
+
+
+def _pin(array: Array) -> Tensor:
     pinned = torch.empty(array.shape, dtype=_TORCH_DTYPES[array.dtype], pin_memory=True)
     np.copyto(pinned.numpy(), array)
-    return pinned.to(device, non_blocking=True)
+    return pinned
 
 
 class TrainingDevice:
@@ -65,6 +72,7 @@ class TrainingDevice:
         self.device = torch.device(device)
         self.is_gpu = self.device.type != "cpu"
         self._cached: dict[str, tuple[Array, Array]] = {}
+        self._last_seen: dict[str, tuple[weakref.ref[Array], int | None]] = {}
 
     def move_array(self, array: Array) -> Array:
         """Return an array on the training device. It is copied only if it is not there yet."""
@@ -72,17 +80,23 @@ class TrainingDevice:
             return array
         return view_tensor_as_array(upload_to_gpu(array, self.device))
 
-    def move_array_or_reuse_copy(self, name: str, array: Array) -> Array:
+    def move_array_or_reuse_copy(self, name: str, array: Array, round: int | None = None) -> Array:
         """Return an array on the training device, reusing a cached copy if the array's values have not changed.
 
-        `name` is the cache key. Do not write to the result, because other callers share it.
+        `name` is the cache key. Do not write to the result, because other callers share it. An array that is passed
+        again with the same `round` counts as unchanged.
         """
         # With this cache, training and evaluation in one process share one GPU copy of the model. The cache compares
         # values, not identities, because messages arrive in shared memory that the next round overwrites.
         if not self.is_gpu or get_gpu_tensor(array) is not None:
             return array
+        seen = self._last_seen.get(name)
+        if seen is not None and round is not None and seen[0]() is array and seen[1] == round:
+            return self._cached[name][1]
         if name not in self._cached or not _are_bitwise_equal(self._cached[name][0], array):
-            self._cached[name] = array.copy(), self.move_array(array)
+            pinned = _pin(array)
+            self._cached[name] = pinned.numpy(), view_tensor_as_array(pinned.to(self.device, non_blocking=True))
+        self._last_seen[name] = weakref.ref(array), round
         return self._cached[name][1]
 
     def has_free_memory(self, nbytes: int) -> bool:
@@ -112,7 +126,9 @@ def _are_bitwise_equal(left: Array, right: Array) -> bool:
     if left.shape != right.shape or left.dtype != right.dtype:
         return False
     bits = f"u{left.itemsize}"  # As floats, 0.0 would equal -0.0 and NaN would differ from itself.
-    return np.array_equal(left.view(bits), right.view(bits))
+    left, right = left.reshape(-1).view(bits), right.reshape(-1).view(bits)
+    # A new model usually differs in its first block.
+    return all(np.array_equal(left[k : k + BLOCK], right[k : k + BLOCK]) for k in range(0, len(left), BLOCK))
 
 
 class NumpyLikeGpuArray(NDArrayOperatorsMixin):
@@ -350,7 +366,11 @@ def _compute_max_on_gpu(
 
 
 def _copy_into_gpu_array(like: NumpyLikeGpuArray, target: Any, source: Any) -> None:
-    target[...] = source
+    if isinstance(target, np.ndarray) and target.flags.carray and target.dtype == source.dtype:
+        # This downloads without a temporary array.
+        torch.from_numpy(target).copy_(source.tensor)
+    else:
+        target[...] = source
 
 
 def _compute_weighted_bincount(like: NumpyLikeGpuArray, bins: Any, weights: Any = None, minlength: int = 0) -> Any:

@@ -17,10 +17,12 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients.device_arrays import CPU, Array, TrainingDevice
+from fedsim.clients.lasting_rows import mark_lasting, try_to_keep
 from fedsim.clients.storage_formats import ClientVectorStorageFormat, Ids, MemoryType, Rows
 
 BLOCK_BYTES, BLOCK_ROWS = 16 * 2**20, 4096
 """Storage for vectors is allocated in blocks of at most this many bytes and this many rows."""
+_NO_ROW = np.empty((0, 0), np.float32)
 Slots = list[int]
 SlotsByClient = dict[int, int]
 """Maps a client ID to the number of the row (slot) that holds the client's stored vector."""
@@ -59,6 +61,9 @@ class Memory:
         self._device = device
         self._format = ClientVectorStorageFormat(dtype, size, seed, name)
         self._rows_per_block = min(BLOCK_ROWS, max(1, BLOCK_BYTES // max(1, self._format.bytes_per_stored_vector)))
+        is_plain = name == "delta" and dtype == "float32" and path is None and not device.is_gpu
+        self._has_lasting_rows = is_plain and self._rows_per_block == 1
+        """Whether each block is a lasting row, which a write replaces."""
         self._blocks: list[Array] = []
         self._host_blocks = 0
         self._free: list[int] = []
@@ -76,7 +81,7 @@ class Memory:
     @property
     def nbytes(self) -> int:
         """The number of bytes allocated for per-client vectors, including the current round's and unused space."""
-        return len(self._blocks) * self._bytes_per_storage_block
+        return sum(block is not _NO_ROW for block in self._blocks) * self._bytes_per_storage_block
 
     @property
     def gpu_nbytes(self) -> int:
@@ -102,6 +107,10 @@ class Memory:
     def commit(self) -> None:
         """Replace the clients' stored vectors, such as their last updates, with those written in the current round."""
         self._free += [self._committed[client] for client in self._pending if client in self._committed]
+        if self._has_lasting_rows:
+            # The kernel can then use these rows for any node.
+            for slot in self._free:
+                self._blocks[slot] = _NO_ROW
         self._committed |= self._pending
         self._pending = {}
 
@@ -109,16 +118,20 @@ class Memory:
         """Return the clients' vectors with the rounding that storing them as bfloat16 or int8 would cause."""
         return self._format.encode_and_decode(deltas, clients, self._round)
 
-    def read(self, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
+    def read(self, clients: Ids, *, copy: bool = True) -> tuple[npt.NDArray[np.int64], Rows]:
         """Read the stored vectors of some clients, and skip the clients that have none.
 
         Return the positions in `clients` of the clients that have a vector, and float32 copies of their vectors.
+        Without `copy`, the result may be a lasting row.
         """
         ids = clients.tolist()
         slots = {position: self._committed[client] for position, client in enumerate(ids) if client in self._committed}
         if self.reads_pending and self._pending:
             slots |= {position: self._pending[client] for position, client in enumerate(ids) if client in self._pending}
             slots = dict(sorted(slots.items()))
+        if not copy and self._has_lasting_rows and len(slots) == 1:
+            ((position, slot),) = slots.items()
+            return np.array([position], np.int64), self._blocks[slot]
         return np.array([*slots], np.int64), self._format.decode(
             self._device.move_array(self._copy_stored_vectors([*slots.values()]))
         )
@@ -165,7 +178,10 @@ class Memory:
         first = len(self._free) - len(stored)
         slots = self._free[first:][::-1]
         del self._free[first:]
-        if len(self._blocks) == 1:  # One call copies all rows.
+        if self._has_lasting_rows:
+            for slot, row in zip(slots, stored, strict=True):
+                self._blocks[slot] = stored if try_to_keep(stored) else mark_lasting(np.array(row, np.float32))
+        elif len(self._blocks) == 1:  # One call copies all rows.
             self._blocks[0][slots] = stored
         else:
             for slot, row in zip(slots, stored, strict=True):
@@ -271,7 +287,9 @@ class Memory:
     def _allocate_ram_or_disk_block(self, shape: tuple[int, int]) -> Array:
         """Allocate space for more clients' stored vectors in RAM, or at the end of the memory-mapped file."""
         block: Array
-        if self.path is not None:
+        if self._has_lasting_rows:
+            block = _NO_ROW
+        elif self.path is not None:
             offset = self._host_blocks * self._bytes_per_storage_block
             with self.path.open("ab") as file:
                 file.truncate(

@@ -156,10 +156,10 @@ class Node:
             return task
         move, instructions = self.device.move_array_or_reuse_copy, task.instructions
         if instructions.shared:
-            shared = {name: move(f"shared {name}", array) for name, array in instructions.shared.items()}
+            shared = {name: move(f"shared {name}", array, task.round) for name, array in instructions.shared.items()}
             instructions = replace(instructions, shared=shared)
         is_one_model = task.params.ndim == 1 and len(task.params)
-        params = move("model", task.params) if is_one_model else self.device.move_array(task.params)
+        params = move("model", task.params, task.round) if is_one_model else self.device.move_array(task.params)
         return replace(task, params=params, instructions=instructions)
 
     def list_trainings(self, started: PreparedTrainingTask) -> list[UpdateValidatingTrainer]:
@@ -174,7 +174,7 @@ class Node:
         began, task, parts = perf_counter(), started.task, started.reply_parts
         outcome = started.run(parts.add, lanes)
         del started.reply_parts  # `started` may outlive the reply, whose sums are large.
-        clients, totals = parts.sums.finish()
+        clients, totals = parts.sums.finish(started.unfinished_sums)
         if parts.kept is not None:
             self._trials.keep(task, started.delivery.clients_left_to_train, parts.kept)
         failures = outcome.failures
@@ -275,6 +275,8 @@ class PreparedTrainingTask:
     seconds: float = 0.0
     trained: Sequence[LaneResult] | None = None
     """The lanes that a trial of the task has trained."""
+    unfinished_sums: Sequence[str] = ()
+    """The sums that the reply may leave deferred or on the GPU, for `add_sums_on_arrival`."""
     _remaining: Iterator[LaneResult] | None = None
 
     @cached_property
@@ -283,7 +285,7 @@ class PreparedTrainingTask:
         # In a buffered step, the same clients can train several times.
         keeps_lanes = self.task.is_trial and self.hooks.start_rounds is None and self.node.store.states is None
         kernel = self.node.trainer.kernel_choice.sums
-        sums = RunningSums(self.hooks, kernel.add_rows, kernel.multiply_rows)
+        sums = RunningSums(self.hooks, kernel.add_rows, kernel.multiply_rows, kernel.multiply_and_square)
         return ReplyParts(self.task, sums, self.delivery, [] if keeps_lanes else None)
 
     def add_next_lanes(self, count: int) -> None:

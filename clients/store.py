@@ -130,9 +130,9 @@ class ClientStore:
         """Return which of the clients have stored this array."""
         return self.memories[name].contains(clients)
 
-    def read(self, name: str, clients: Ids) -> tuple[Ids, Rows]:
+    def read(self, name: str, clients: Ids, *, copy: bool = True) -> tuple[Ids, Rows]:
         """Return the positions of the clients that have stored this array, and their flat rows."""
-        positions, rows = self.memories[name].read(clients)
+        positions, rows = self.memories[name].read(clients, copy=copy)
         if (array := self._other_types.get(name)) is None:
             return positions, rows
         return positions, rows.view(np.uint8)[:, : array.size * array.dtype.itemsize].copy().view(array.dtype)

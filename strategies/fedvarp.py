@@ -87,11 +87,13 @@ class FedVARP(Rule[FedStaleState]):
         inverse = state.inverse.update_estimate(cohort)
         if len(cohort) == 0:
             return replace(state, inverse=inverse), state.mean if self.on_empty == "apply" else None
-        correction, innovation = sums["update"], sums["innovation"]
         if self.normalise == "participants":
-            correction = correction / len(cohort)
-            innovation = innovation / inverse.population.num_clients
-        return FedStaleState(state.mean + innovation, inverse), state.mean + correction
+            v = state.mean + sums["update"] / len(cohort)
+            mean = state.mean + sums["innovation"] / inverse.population.num_clients
+        else:
+            v = state.mean + sums["update"]
+            mean = state.mean + sums["innovation"]
+        return FedStaleState(mean, inverse), v
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         if self.normalise == "participants":

@@ -9,7 +9,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.aggregation_requests import AddRows, MultiplyRows, add_weighted_rows, compute_inner_products
+from fedsim.core.aggregation_requests import (
+    AddRows,
+    MultiplyAndSquare,
+    MultiplyRows,
+    add_weighted_rows,
+    compute_inner_products,
+)
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 
@@ -88,10 +94,12 @@ class Float64Sums:
     ----------
     add_rows : adds weighted updates to a total, as `add_weighted_rows` does.
     multiply_rows : returns the inner product of each pair of rows.
+    multiply_and_square : also returns the squared norms of the second rows, if one pass can give both.
     """
 
     add_rows: AddRows = add_weighted_rows
     multiply_rows: MultiplyRows = compute_inner_products
+    multiply_and_square: MultiplyAndSquare | None = None
 
 
 class Kernel(Protocol):

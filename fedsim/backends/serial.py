@@ -14,6 +14,8 @@ from fedsim.backends.host_factory import create_host
 from fedsim.clients.node import PreparedTrainingTask, collect_lanes_to_train_together, finish_training_tasks
 from fedsim.core import ClientData
 from fedsim.core.reply_sums import add_sums_on_arrival, list_sums_to_add_on_arrival
+from fedsim.core.sum_memory import allocating_sums
+from fedsim.core.vector_pool import VectorPool
 
 
 class SerialGrid(NodeGrid):
@@ -28,6 +30,7 @@ class SerialGrid(NodeGrid):
         self.host = self.host_type(plan, data, range(num_nodes))
         self.nodes_run_by_host = {"serial": [*range(num_nodes)]}
         self._waiting: dict[str, tuple[int, RecordDict]] = {}
+        self._pool = VectorPool()
         self._published: PublishedModels = {}
 
     def send_training_tasks(self, work: RoundWork) -> PendingTrainingTasks:
@@ -49,8 +52,10 @@ class SerialGrid(NodeGrid):
         started = self.prepare_tasks_for_batching(sent)
         lanes = self.host.lane_batcher.train(collect_lanes_to_train_together(started))
         names = list_sums_to_add_on_arrival(sent.tasks, self.host.trainer.layout.size)
-        finishing = finish_training_tasks(started, lanes)
-        replies = add_sums_on_arrival(finishing, names) if names else list(finishing)
+        for task in started:
+            task.unfinished_sums = names
+        with allocating_sums(self._pool.take):
+            replies = add_sums_on_arrival(finish_training_tasks(started, lanes), names)
         return CollectedReplies(replies, {"serial": perf_counter() - began} if replies else {})
 
     def submit_messages(self, batch: dict[str, Message]) -> None:

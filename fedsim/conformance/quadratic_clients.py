@@ -101,7 +101,7 @@ class DenseStore:
     def has_stored(self, name: str, clients: Ids) -> npt.NDArray[np.bool_]:
         return self.seen[clients]
 
-    def read(self, name: str, clients: Ids) -> tuple[Ids, Rows]:
+    def read(self, name: str, clients: Ids, *, copy: bool = True) -> tuple[Ids, Rows]:
         rows = self.arrays[name]
         return np.arange(len(clients)), rows.reshape(len(rows), -1)[clients]
 

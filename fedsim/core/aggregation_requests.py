@@ -23,6 +23,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.core.column_blocks import add_vectors
+from fedsim.core.sum_memory import allocate_sum
+from fedsim.core.unfinished_sums import DeferredSum, finish_sum
+
 Vector = npt.NDArray[np.float64]
 SumScope = Literal["cohort", "all memories"]
 DELTA = "delta"
@@ -56,6 +60,7 @@ _Rows = npt.NDArray[Any]
 
 AddRows = Callable[[Vector | None, Vector, _Rows], Vector]
 MultiplyRows = Callable[[_Rows, _Rows], Vector]
+MultiplyAndSquare = Callable[[_Rows, _Rows], tuple[Vector, Vector]]
 
 
 @dataclass(frozen=True)
@@ -75,6 +80,7 @@ class ClientBatchVectors:
     add_rows : a faster `add_weighted_rows`, if there is one.
     multiply_rows : a faster `compute_inner_products`, if there is one.
     squares : the squared norms of the updates (C,), if they are known.
+    multiply_and_square : `multiply_rows(a, b)` and `multiply_rows(b, b)` in one pass, if there is such a function.
     """
 
     positions: Mapping[SumScope, _Ids]
@@ -85,6 +91,7 @@ class ClientBatchVectors:
     add_rows: AddRows | None = None
     multiply_rows: MultiplyRows | None = None
     squares: Vector | None = None
+    multiply_and_square: MultiplyAndSquare | None = None
 
 
 class _AggregationRequest:
@@ -123,15 +130,11 @@ class _AggregationRequest:
 
     def build_node_reply(self, total: Total, size: int, buffers: int = 0) -> Vector:
         """Convert the sum that a node (a group of clients) has accumulated to the array that it sends to the server."""
-        return np.zeros(self.get_result_length(size, buffers)) if total is None else np.asarray(total)
+        return np.zeros(self.get_result_length(size, buffers)) if total is None else finish_sum(total)
 
     def combine_replies(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
         """Add up the partial sums that the nodes (groups of clients) sent, in the given order."""
-        total = np.empty(self.get_result_length(size, buffers))
-        np.add(replies[0] if len(replies) else 0.0, 0.0, out=total)
-        for reply in replies[1:]:
-            total += reply
-        return total
+        return add_vectors(replies, allocate_sum(self.get_result_length(size, buffers)))
 
     if TYPE_CHECKING:  # Names of release 0.2.
         rescaled = rescale_stored_updates
@@ -388,7 +391,7 @@ class _InnerProductRequest(_AggregationRequest):
         positions = np.arange(len(deltas))
         if self.reads_stored_updates:
             positions, stored = batch.memories.get(DELTA, (positions[:0], deltas[:0]))
-            deltas = deltas[positions]
+            deltas = deltas if len(positions) == len(deltas) == 1 else deltas[positions]
         left, right = (stored if name == "h" else deltas for name in (self.one, self.other))
         return positions, np.einsum("ij,ij->i", left, right, dtype=np.float64)
 
@@ -660,8 +663,9 @@ class SquaredNorms(_AggregationRequest):
             known, stored = terms.memories[DELTA]
             if len(known):
                 stale = self.stale[places[known]]
-                products = multiply(deltas if len(known) == len(deltas) else deltas[known], stored)
-                squares[known] += stale * (2 * fresh[known] * products + stale * multiply(stored, stored))
+                both = terms.multiply_and_square or (lambda new, old: (multiply(new, old), multiply(old, old)))
+                products, stored_squares = both(deltas if len(known) == len(deltas) else deltas[known], stored)
+                squares[known] += stale * (2 * fresh[known] * products + stale * stored_squares)
         # One client at a time, so that the rounding does not depend on the size of the batches.
         *_, result = accumulate(squares.tolist(), initial=0.0 if total is None else float(total[0]))
         return np.array([result])
@@ -703,7 +707,7 @@ def deserialize_sum_request(options: Sequence[Any], coefficients: Iterator[Vecto
     return LinearSum(next(coefficients), next(coefficients) if stale else None, stored, of, over)
 
 
-def add_weighted_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -> Vector:
+def add_weighted_rows(total: Vector | DeferredSum | None, coefficients: Vector, rows: _Rows) -> Vector:
     """Add a weighted sum of C client vectors to the running sum `total` in place, and return the new total.
 
     `rows` (C, d) holds the vectors, and `coefficients` (C,) holds their weights. A `total` of None counts as zero.
@@ -711,8 +715,10 @@ def add_weighted_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -
     >>> add_weighted_rows(None, np.array([1.0, 10.0]), np.array([[1, 2], [3, 4]], np.float32))
     array([31., 42.])
     """
+    if isinstance(total, DeferredSum):
+        total = total.compute()
     if isinstance(rows, np.ndarray) and rows.shape[1] > 32 * _COLUMNS_IN_CACHE:
-        return _add_long_rows(np.zeros(rows.shape[1]) if total is None else total, coefficients, rows)
+        return _add_long_rows(total, coefficients, rows)
     # The sum is computed in float64 on the device of `rows`. Most sums need only one call, so accepting None as the
     # total saves allocating a zero vector.
     term: Vector = np.einsum("i,ij->j", coefficients, rows)  # The last bits of `@` depend on the number of threads.
@@ -722,15 +728,17 @@ def add_weighted_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -
     return total
 
 
-def _add_long_rows(total: Vector, coefficients: Vector, rows: _Rows) -> Vector:
+def _add_long_rows(start: Vector | None, coefficients: Vector, rows: _Rows) -> Vector:
     """Give the same bits as one `einsum`, but keep the float64 terms in the cache."""
+    total = allocate_sum(rows.shape[1]) if start is None else start
     with np.errstate(over="ignore", invalid="ignore"):
         for first in range(0, len(total), _COLUMNS_IN_CACHE):
             columns = slice(first, first + _COLUMNS_IN_CACHE)
             if len(rows) == 1:
-                total[columns] += np.multiply(rows[0, columns], coefficients[0], dtype=np.float64)
+                term = np.multiply(rows[0, columns], coefficients[0], dtype=np.float64)
             else:
-                total[columns] += np.einsum("i,ij->j", coefficients, rows[:, columns])
+                term = np.einsum("i,ij->j", coefficients, rows[:, columns])
+            np.add(0.0 if start is None else total[columns], term, out=total[columns])
     return total
 
 
@@ -850,8 +858,12 @@ def combine_node_replies(
     sums = {}
     for name, request in asked.items():
         shape = (shapes or {}).get(request.of)
-        replies = [part[name] for part in parts if name in part]  # See `add_sums_on_arrival`.
-        total = request.combine_replies(replies, size if shape is None else prod(shape), buffers)
+        replies = [part[name] for part in parts if name in part]
+        if len(replies) == 1 < len(parts) and replies[0].flags.owndata:
+            # `add_sums_on_arrival` has done the work.
+            total = replies[0]
+        else:
+            total = request.combine_replies(replies, size if shape is None else prod(shape), buffers)
         sums[name] = total if shape is None else total.reshape((*total.shape[:-1], *shape))
     return sums
 

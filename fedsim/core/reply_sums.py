@@ -9,6 +9,7 @@ import numpy as np
 
 from fedsim.core.aggregation_requests import BUFFERS, LinearSum, Vector
 from fedsim.core.messages import Reply, Task
+from fedsim.core.unfinished_sums import add_sum, finish_sum
 
 MAX_HELD_BYTES = 128 << 20
 """If the sums of a round's replies are larger than this in total, they are added as they arrive."""
@@ -37,14 +38,13 @@ def add_sums_on_arrival(replies: Iterable[Reply], names: list[str]) -> list[Repl
     kept: list[Reply] = []
     for reply in replies:
         for name in names:
-            if not kept:
-                totals[name] = np.zeros_like(reply.sums[name])
-            totals[name] += reply.sums[name]
+            totals[name] = add_sum(totals.get(name), reply.sums[name])
         # The other sums may lie in a host's shared memory, which its next reply overwrites.
         others = {name: np.array(total) for name, total in reply.sums.items() if name not in names}
         added_bytes = sum(totals[name].nbytes for name in names) if kept else 0
         scalars = tuple(map(np.array, reply.scalars))
-        sums = others if kept else totals | others
-        kept.append(replace(reply, clients=reply.clients.copy(), sums=sums, scalars=scalars, added_bytes=added_bytes))
+        kept.append(replace(reply, clients=reply.clients.copy(), sums=others, scalars=scalars, added_bytes=added_bytes))
         del reply  # Free the sums before the next ones are computed.
+    if kept:
+        kept[0] = replace(kept[0], sums={name: finish_sum(totals[name]) for name in names} | dict(kept[0].sums))
     return kept

@@ -13,7 +13,7 @@ import numpy as np
 from flwr.app import MetricRecord
 
 from fedsim.core.contracts import Parameters, PeerRule
-from fedsim.engine.round.metrics import compute_squared_norm, compute_update_variance
+from fedsim.engine.round.metrics import compute_squared_norm, measure_update_variance
 from fedsim.engine.run.flower_app import APP_METRIC_NAMES
 from fedsim.engine.run.folder import ROUNDS_FILE, SUMMARY_FILE, hash_params
 from fedsim.engine.run.run_description import summarize_timing
@@ -149,8 +149,7 @@ class Reporter:
             "memory_age_max": float(ages.max(initial=0)),
         }
         if outcome.cohort_sum is not None:
-            square = cohort.statistics["delta_square"]
-            values["update_variance"] = compute_update_variance(size, square, outcome.cohort_sum / size)
+            values["update_variance"] = measure_update_variance(outcome, size)
         if SAMPLING_VARIANCE in outcome.diagnostics.values:
             # The rule's own metric of that name wins.
             self._variance = None

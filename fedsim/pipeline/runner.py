@@ -378,7 +378,7 @@ class ClientHookRunner:
     def read_stored(self, name: str, clients: Ids) -> tuple[Ids, Rows]:
         """Return the positions of the lane's clients that have a stored vector, and these vectors as flat rows."""
         if name not in self.hooks.stored_vectors and name not in self.hooks.state:
-            return self.store.read(name, clients)
+            return self.store.read(name, clients, copy=False)
         rows = _make_reader(self.store, self.hooks, clients, self._current.stored)(name)
         return np.arange(len(clients)), rows if rows.ndim == 2 else rows.reshape(len(clients), -1)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from math import prod
 
 import numpy as np
@@ -12,6 +12,7 @@ from fedsim.core.aggregation_requests import (
     AddRows,
     ClientBatchVectors,
     LinearSum,
+    MultiplyAndSquare,
     MultiplyRows,
     SumScope,
     Total,
@@ -31,10 +32,15 @@ class RunningSums:
     """One node's part of the requested sums. Lanes must arrive in order of client ID."""
 
     def __init__(
-        self, run: ClientHookRunner, add_rows: AddRows | None = None, multiply_rows: MultiplyRows | None = None
+        self,
+        run: ClientHookRunner,
+        add_rows: AddRows | None = None,
+        multiply_rows: MultiplyRows | None = None,
+        multiply_and_square: MultiplyAndSquare | None = None,
     ) -> None:
         self._add_rows = add_rows
         self._multiply_rows = multiply_rows
+        self._multiply_and_square = multiply_and_square
         self._run = run
         self._totals: dict[str, Total] = dict.fromkeys(run.task.sums)
         self._delivered: list[Ids] = []
@@ -69,7 +75,15 @@ class RunningSums:
         if run.may_change_updates:
             squares = None
         all_terms = ClientBatchVectors(
-            positions, flat, memories, round_to_storage, clients, self._add_rows, self._multiply_rows, squares
+            positions,
+            flat,
+            memories,
+            round_to_storage,
+            clients,
+            self._add_rows,
+            self._multiply_rows,
+            squares,
+            self._multiply_and_square,
         )
         for name, request in task.sums.items():
             terms = all_terms
@@ -77,14 +91,17 @@ class RunningSums:
                 terms = select(request, terms)
             self._totals[name] = request.add_client_batch(self._totals[name], terms)
 
-    def finish(self) -> tuple[Ids, dict[str, Vector]]:
-        """Return the clients that delivered, and the sums as the node sends them."""
+    def finish(self, unfinished: Container[str] = ()) -> tuple[Ids, dict[str, Vector]]:
+        """Return the clients that delivered, and the sums as the node sends them, except the `unfinished` ones."""
         task, hooks = self._run.task, self._run.hooks
         clients = np.concatenate(self._delivered) if self._delivered else np.zeros(0, np.int64)
         if task.all_clients is not None:
             self._add_absent_clients(task.all_clients, np.setdiff1d(task.all_clients, clients, assume_unique=True))
         layout, sums = hooks.setup.layout, {}
         for name, request in task.sums.items():
+            if name in unfinished and self._totals[name] is not None:
+                sums[name] = self._totals[name]
+                continue
             size = prod(hooks.uploads[request.of]) if request.of in hooks.uploads else layout.size
             sums[name] = request.build_node_reply(self._totals[name], size, layout.buffers.size)
         return clients, sums

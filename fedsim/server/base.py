@@ -103,7 +103,7 @@ class RoundResult:
     invited, cohort : the clients that were selected, and those whose updates arrived.
     previous_rule_state : the rule's state before the round.
     update : (d,) the rule's update, before the server optimizer.
-    cohort_sum : (d,) the unweighted sum of the cohort's deltas, if it is known.
+    cohort_sum : (d,) the unweighted sum of the cohort's deltas, if it is known, divided by `cohort_factor`.
     replies, failures : the nodes' replies, and the clients that failed.
     coefficients : the weights of the new and stored client updates in `update`; None if the rule is not linear.
     diagnostics : the rule's own metrics.
@@ -122,6 +122,7 @@ class RoundResult:
     diagnostics: Diagnostics = NO_DIAGNOSTICS
     messages: RoundMessages | None = RoundMessages()  # noqa: RUF009 - it is frozen
     reports: Mapping[str, StepReport] = field(default_factory=dict)
+    cohort_factor: float = 1.0
 
 
 class ServerStrategy(Strategy):

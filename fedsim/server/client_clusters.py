@@ -397,7 +397,7 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
         weighted_updates = [
             share * result.update for share, result in zip(shares, results, strict=True) if result.update is not None
         ]
-        sums = [result.cohort_sum for result in results if result.cohort_sum is not None]
+        sums = [result.cohort_sum * result.cohort_factor for result in results if result.cohort_sum is not None]
         return RoundResult(
             invited=self._cohort,
             cohort=Cohort(

@@ -7,7 +7,8 @@ from dataclasses import replace
 import numpy as np
 
 from fedsim.core import Layout, Rule
-from fedsim.core.contracts import Vector
+from fedsim.core.column_blocks import map_blocks
+from fedsim.core.contracts import Parameters, Vector
 from fedsim.optimizers.server import ServerStepInfo
 from fedsim.plugins.extension_point import copy_value_if_passed_to_plugin
 from fedsim.server.base import ServerState
@@ -44,8 +45,20 @@ def update_model(
         return replace(state, optimizer=optimizer)
     if rule.server_weight_decay:
         update = update - rule.server_weight_decay * params.astype(np.float64)
-    # With a large model, each temporary vector costs more than its arithmetic.
-    step = update if rate == 1 and np.asarray(update).dtype == np.float64 else rate * update
-    with np.errstate(over="ignore"):  # An overflow becomes inf, which the loop reports as divergence.
-        params = np.add(params, step, out=np.empty_like(params))
-    return replace(state, params=np.concatenate([params, buffers]) if len(buffers) else params, optimizer=optimizer)
+    model = np.empty_like(state.params)
+    model[size:] = buffers
+    _take_step(params, np.asarray(update), rate, model[:size])
+    return replace(state, params=model, optimizer=optimizer)
+
+
+def _take_step(params: Parameters, update: Vector, rate: float, out: Parameters) -> None:
+    if update.shape != params.shape:
+        update = np.broadcast_to(update, params.shape)
+
+    def move(columns: slice) -> None:
+        step = update[columns] if rate == 1 and update.dtype == np.float64 else rate * update[columns]
+        # An overflow becomes inf, which the loop reports as divergence.
+        with np.errstate(over="ignore"):
+            np.add(params[columns], step, out=out[columns])
+
+    map_blocks(move, len(params))

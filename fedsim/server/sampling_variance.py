@@ -25,6 +25,7 @@ import numpy as np
 
 from fedsim.core import Cohort, Population, Rule
 from fedsim.core.aggregation_requests import CORRECTION_PREFIX, SquaredNorms
+from fedsim.core.column_blocks import compute_dot
 from fedsim.core.contracts import LinearSum, Parameters, Vector
 from fedsim.core.update_form import UpdateForm, UpdateTerms, are_close, classify_update, find_update_terms
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -170,15 +171,17 @@ class EstimateSamplingVariance(AggregationStep):
         squares = variance = float(round.step_sums[SQUARES][0])
         if self.form == "mean":
             total, factor = _get_total(round, asked.terms)
-            square = factor * factor * _dot(total, total)
-            product = factor * _dot(round.step_sums[TILTED], total) if asked.tilt is None else asked.tilt * square
-            variance += _dot(absence * c, c) * square / (weight * weight) - 2 * product / weight
+            square = factor * factor * compute_dot(total, total)
+            product = (
+                factor * compute_dot(round.step_sums[TILTED], total) if asked.tilt is None else asked.tilt * square
+            )
+            variance += compute_dot(absence * c, c) * square / (weight * weight) - 2 * product / weight
             growth *= (correction * size / (size - 1)) ** 0.5
         elif self.is_selected:
             variance -= _compute_selection_term(round, absence)
         elif self.pairs:
             total, factor = _get_total(round, asked.terms)
-            variance += self.pairs * factor * factor * _dot(total, total)
+            variance += self.pairs * factor * factor * compute_dot(total, total)
         # The terms cancel if the clients agree.
         rounding = (8 + size + len(round.update) ** 0.5) * float_info.epsilon * squares
         return 0.0 if variance <= max(rounding, 0.0) else growth * growth * variance
@@ -199,11 +202,11 @@ def _correct_for_failures(c: Vector, absence: Vector, asked: Vector) -> float:
     It is right on average if the clients scatter equally, so that E||z_i - z||^2 is proportional to 1 - 2 h_i + h . h.
     """
     shares = c / (c.sum() or 1.0)
-    expected = absence * shares**2 * (1 - 2 * shares + _dot(shares, shares))
+    expected = absence * shares**2 * (1 - 2 * shares + compute_dot(shares, shares))
     leverage = _compute_leverage(c)
     if not expected.sum() > 0 or not asked.all():
         return 1.0
-    return max(0.0, _dot(expected, (1.0 if leverage is None else leverage) / asked) / float(expected.sum()))
+    return max(0.0, compute_dot(expected, (1.0 if leverage is None else leverage) / asked) / float(expected.sum()))
 
 
 def _compute_selection_term(round: ServerRound, absence: Vector) -> float:
@@ -213,8 +216,8 @@ def _compute_selection_term(round: ServerRound, absence: Vector) -> float:
     rounds, sizes, squared_sizes = (round.state.steps or {})[SIZES].tolist()
     size_variance = (squared_sizes - sizes * sizes / rounds) / max(1, rounds - 1)
     total, tilted = float(absence.sum()), round.step_sums[TILTED]
-    k = (total - size_variance) / (total * total - _dot(absence, absence))
-    return float(k * (_dot(tilted, tilted) - round.step_sums[TILTED_SQUARES][0]))
+    k = (total - size_variance) / (total * total - compute_dot(absence, absence))
+    return float(k * (compute_dot(tilted, tilted) - round.step_sums[TILTED_SQUARES][0]))
 
 
 def _find_terms(round: ServerRound) -> UpdateTerms | None:
@@ -239,11 +242,6 @@ def _get_total(round: ServerRound, terms: UpdateTerms) -> tuple[Vector, float]:
     """Return sum_S u_i, as a vector and a factor."""
     source = _find_source(round, terms)
     return (round.step_sums[TOTAL], 1.0) if source is None else (round.exact_sums[source], terms.sources[source])
-
-
-def _dot(one: Vector, other: Vector) -> float:
-    # The last bits of `@` depend on the number of threads.
-    return float(np.einsum("i,i->", one, other))
 
 
 def _get_counts(state: ServerState) -> Any:

@@ -37,7 +37,9 @@ from fedsim.core.client_hooks import MAX_STEPS, NO_INSTRUCTIONS, ClientInstructi
 from fedsim.core.contracts import Ids, Parameters, RuleState, SumRequest, Sums, Vector
 from fedsim.core.server_context import ModelRunner, ServerContext
 from fedsim.core.state_serialization import flatten_state
+from fedsim.core.sum_memory import allocating_sums
 from fedsim.core.update_coefficients import ClientUpdateCoefficients, compute_client_update_coefficients
+from fedsim.core.vector_pool import VectorPool
 from fedsim.participation.message_account import RoundMessages, describe_messages
 from fedsim.plugins.errors import PluginError
 from fedsim.plugins.extension_point import PluginConfig, copy_value_if_passed_to_plugin
@@ -118,6 +120,7 @@ class RuleStrategy(ServerStrategy):
         self.steps = (*rescaling, *reading, AverageBuffers(), *steps)
         self._grid: Grid | None = None
         self._round: ServerRound | None = None
+        self._pool = VectorPool()
         self._plan: SumPlan | None = None
 
     def _call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
@@ -336,9 +339,10 @@ class RuleStrategy(ServerStrategy):
         cohort = self._add_context(round.before, self._build_cohort_from_replies(round.invited, received))
         round = replace(round, cohort=cohort, reports={})
         size = len(round.state.params) - self.num_buffer_values
-        sums = combine_node_replies(
-            [reply.sums for reply in received], plan.requests, size, self.num_buffer_values, self.upload_shapes
-        )
+        with allocating_sums(self._pool.take):
+            sums = combine_node_replies(
+                [reply.sums for reply in received], plan.requests, size, self.num_buffer_values, self.upload_shapes
+            )
         rule_sums, correction_sums = plan.split_rule_and_correction_sums(sums)
         round.sums = self._add_server_terms_to_update_sums(rule_sums, round.invited, received)
         round.exact_sums = round.sums
@@ -362,7 +366,8 @@ class RuleStrategy(ServerStrategy):
             cohort=round.cohort,
             previous_rule_state=round.before.rule,
             update=round.update,
-            cohort_sum=sums[plan.cohort_sum[0]] * plan.cohort_sum[1] if plan.cohort_sum else None,
+            cohort_sum=sums[plan.cohort_sum[0]] if plan.cohort_sum else None,
+            cohort_factor=plan.cohort_sum[1] if plan.cohort_sum else 1.0,
             replies=tuple(received),
             failures=tuple(failure for reply in received for failure in reply.failures),
             coefficients=round.coefficients,

@@ -9,6 +9,7 @@ import pytest
 from benchmarks.gpu_overhead import WORKLOAD
 from fedsim.clients import device_arrays
 from fedsim.clients.evaluation import Evaluator
+from fedsim.core import reply_sums
 from tests.clients.fakes import full_except
 from tests.gpu import simulated_cuda
 from tests.gpu.scenarios import own, parameters, run, scenario
@@ -131,3 +132,12 @@ def test_evaluation_and_probe_do_not_depend_on_the_number_of_hosts(monkeypatch):
     monkeypatch.setattr(Evaluator, "_load_model_for_evaluation", lambda *_: pytest.fail("the driver evaluated"))
     two = run(source, engine={"kind": "processes", "nodes": 2, "hosts": 2, "device": "cuda"}, device=None)
     assert (two["final"], two["probe"]) == (one["final"], one["probe"])
+
+
+@pytest.mark.simulated
+def test_large_sums_of_local_nodes_are_added_before_one_download(monkeypatch):
+    source = scenario(**EVERYONE, model={"name": "mlp", "hidden": [200]}, engine={"kind": "serial", "nodes": 4})
+    expected, separately = run(source)["params_sha256"], last_round(source)["down_bytes"]
+    monkeypatch.setattr(reply_sums, "MAX_HELD_BYTES", 0)
+    assert run(source)["params_sha256"] == expected
+    assert last_round(source)["down_bytes"] < 0.3 * separately

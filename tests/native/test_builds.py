@@ -55,6 +55,12 @@ def use_every_level(seed):
     network.backward([torch.ones_like(network.predict(batch))], gradient)
     if not network.program.batch_norms:
         network.add_clipped_gradients(batch, gradient, 0.5)
+    if not masks and not clipping:
+        # The first step reads another vector, and the last one leaves the update.
+        statistics = network.arrays["statistics"]
+        network.load(np.zeros_like(weights), statistics.copy())
+        network.train(examples, size, [2], [0.01], weights)
+        network.load(weights, statistics)
     evaluator, batch = open_network(module.eval(), x)
     return weights, gradient, network.arrays["statistics"], np.array(loss), evaluator.predict(batch).numpy()
 

@@ -8,6 +8,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.core.vector_pool import VectorPool
+
 Floats = npt.NDArray[np.float32]
 Integers = npt.NDArray[np.int64]
 LINE = 16
@@ -19,9 +21,9 @@ def round_up(count: int, multiple: int) -> int:
     return count + -count % multiple
 
 
-def allocate(size: int, aligned_at: int = 0) -> Floats:
+def allocate(size: int, aligned_at: int = 0, pool: VectorPool | None = None) -> Floats:
     """Return an empty vector whose entry `aligned_at` starts a cache line. Alignment changes only the speed."""
-    memory = np.empty(size + LINE, np.float32)
+    memory = np.empty(size + LINE, np.float32) if pool is None else pool.take(size + LINE, np.float32)
     first = -(memory.ctypes.data // 4 + aligned_at) % LINE
     return memory[first : first + size]
 

@@ -39,6 +39,7 @@ from fedsim.clients.kernels.step_hooks.callback import call_step_hook
 from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
 from fedsim.clients.kernels.step_hooks.runner import LaneHooks
 from fedsim.clients.kernels.step_hooks.step import Step
+from fedsim.clients.lasting_rows import is_long
 from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids
 from fedsim.models.modules import random_generators
@@ -100,26 +101,52 @@ class Client:
         # The library takes the norm of one flat vector, and hooks may leave tensors without a gradient.
         clips = space.can_clip and lane.hooks is None and not (lane.settings.frozen or lane.settings.private)
         is_known = space.settings.is_heavy_ball or clips
-        self._is_sgd = is_known and adjustments.mask is None and adjustments.adaptive_lr is None
+        is_sgd = is_known and adjustments.mask is None and adjustments.adaptive_lr is None
+        self._is_fused = is_sgd and adjustments.on_step is None
         self._augment = (
             TrainingImageAugmenter(runner.work.augment, runner.seed, lane.batches.round)
             if runner.work.augment
             else None
         )
 
-    def train(self) -> float:
-        """Take all local steps, and return the sum of their losses."""
-        space, lane, network = self._space, self._lane, self._network
-        np.copyto(space.weights, self.start)
+    def train(self, delta: Floats) -> float:
+        """Take all local steps, write the update to `delta`, and return the sum of the steps' losses."""
+        settings, weights = self._lane.settings, self._space.weights
+        if is_long(len(delta)) and self._stays_in_library and not settings.frozen and settings.work.clip_norm is None:
+            # The first step copies and the last one subtracts, which saves two passes over memory.
+            self._load(delta)
+            loss = self._train_in_library(self.start)
+            self._network.load(weights, self.statistics)
+            return loss
+        np.copyto(weights, self.start)
+        self._load(weights)
+        loss = self._train_in_library() if self._stays_in_library else self._train_step_by_step()
+        with np.errstate(all="ignore"):
+            np.subtract(weights, self.start, out=delta)
+        return loss
+
+    def _load(self, weights: Floats) -> None:
+        self._network.load(weights, self.statistics)
+        if self._is_fused:
+            self._network.restrict(self._lane.settings.frozen, self._lane.settings.private)
+            self._network.use_optimizer(self._describe_sgd())
+        else:
+            self._network.restrict()
+
+    @property
+    def _stays_in_library(self) -> bool:
+        if not self._is_fused or self._lane.hooks is not None or self._space.dataset is None or self._space.is_random:
+            return False
+        return 0 < max(self._sizes, default=0) <= self._network.pass_limit and self._find_loss(self._examples) is None
+
+    def _train_in_library(self, start: Floats | None = None) -> float:
+        rates = [self._lane.settings.for_local_step(k + 1).rate for k in range(len(self._sizes))]
+        return self._network.train(self._examples, self._stride, self._sizes, rates, start)
+
+    def _train_step_by_step(self) -> float:
+        space, lane, is_fused = self._space, self._lane, self._is_fused
         if not self._sizes:
             return 0.0
-        network.load(space.weights, self.statistics)
-        is_fused = self._is_sgd and lane.adjustments.on_step is None
-        if is_fused:
-            network.restrict(lane.settings.frozen, lane.settings.private)
-            network.use_optimizer(self._describe_sgd())
-        else:
-            network.restrict()
         if lane.hooks is not None:
             # Any hook but one on the loss may ask for a gradient.
             if (
@@ -131,23 +158,18 @@ class Client:
             return self._take_steps(self._run_batch_hooks(lane.hooks), is_fused)
         if space.dataset is None:
             return self._take_steps((Batch.from_tensors(x, y) for x, y in self._load_batches()), is_fused)
-        examples = self._select_examples(space.dataset)
-        if (
-            is_fused
-            and not space.is_random
-            and self._find_loss(examples) is None
-            and max(self._sizes) <= network.pass_limit
-        ):
-            rates = [lane.settings.for_local_step(k + 1).rate for k in range(len(self._sizes))]
-            return network.train(examples, self._stride, self._sizes, rates)
-        return self._take_steps((Batch(examples, k * self._stride, n) for k, n in enumerate(self._sizes)), is_fused)
+        batches = (Batch(self._examples, k * self._stride, size) for k, size in enumerate(self._sizes))
+        return self._take_steps(batches, is_fused)
 
     def _describe_sgd(self) -> Sgd:
         lane, shifts = self._lane, self._lane.adjustments.shift
         shift = None if shifts is None else as_floats(shifts[self._row])
         return Sgd.from_settings(lane.settings, lane.slots[self._row], shift, self.start)
 
-    def _select_examples(self, dataset: Dataset) -> Examples:
+    @cached_property
+    def _examples(self) -> Examples:
+        dataset = self._space.dataset
+        assert dataset is not None
         positions = self._lane.batches.positions[self._row, : len(self._sizes)]
         moves = None if self._augment is None else self._augment.list_moves(self._id, positions)
         return dataset.select(self._id, positions, moves)

@@ -19,8 +19,10 @@ from fedsim.clients.kernels.stacked_parameters import (
 )
 from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
 from fedsim.clients.kernels.step_hooks.runner import open_step_hooks
+from fedsim.clients.lasting_rows import is_long, mark_lasting
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.vector_pool import VectorPool
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers
 
@@ -34,6 +36,7 @@ class NativeKernel:
         self._space = Workspace(plan, runner)
         self._module_buffers = module_buffers
         self._deltas = np.empty((0, runner.layout.size), np.float32)
+        self._pool = VectorPool()
         self._slots = np.empty((0, 0), np.float32)
 
     def train(
@@ -49,9 +52,7 @@ class NativeKernel:
         counts = runner.source.example_counts[clients]
         batches = draw_lane_batches(runner.work, runner.seed, round, clients, counts, adjustments)
         settings = self._space.settings.for_round(round, adjustments)
-        if len(self._deltas) < len(clients):
-            self._deltas = allocate(len(clients) * size).reshape(len(clients), size)
-        deltas = self._deltas[: len(clients)]
+        deltas = self._allocate_updates(len(clients), size)
         slots, earlier_steps = self._load_optimizer_state(len(clients), optimizer_state)
         losses, buffers = np.zeros(len(clients)), []
         # This traces the module, which the hooks' recorder would prevent.
@@ -66,9 +67,7 @@ class NativeKernel:
                 if self._module_buffers is not None:
                     self._module_buffers.load(torch.tensor(model[size:]))
                 client = Client(self._space, lane, row, model[:size], statistics.read())
-                losses[row] = client.train()
-                with np.errstate(all="ignore"):
-                    np.subtract(self._space.weights, client.start, out=deltas[row])
+                losses[row] = client.train(deltas[row])
                 if self._module_buffers is not None:
                     statistics.write(client.statistics)
                     buffers.append(self._module_buffers.read().numpy())
@@ -83,6 +82,13 @@ class NativeKernel:
             buffers=np.stack(buffers) if buffers else None,
             reports=None if hooks is None else hooks.read_reports(),
         )
+
+    def _allocate_updates(self, count: int, size: int) -> Floats:
+        if count == 1 and is_long(size):
+            return mark_lasting(self._space.plan.program.allocate_vector(pool=self._pool))
+        if len(self._deltas) < count:
+            self._deltas = allocate(count * size).reshape(count, size)
+        return self._deltas[:count]
 
     def _load_optimizer_state(self, count: int, state: Floats | None) -> tuple[Floats, Tensor | None]:
         size, vectors = self._space.runner.layout.size, self._space.settings.optimizer.num_state_vectors

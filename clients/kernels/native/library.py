@@ -40,8 +40,9 @@ def _open() -> ctypes.CDLL | str:
     library.fedsim_scratch_size.restype = ctypes.c_int64
     library.fedsim_sum_products.restype = ctypes.c_double
     library.fedsim_sum_products.argtypes = [ctypes.c_void_p] * 2 + [ctypes.c_int64]
-    for function in (library.fedsim_add_rows, library.fedsim_weighted_sums):
-        function.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64] * 3
+    library.fedsim_sum_products_and_squares.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64]
+    library.fedsim_sum_rows.argtypes = [ctypes.c_void_p] * 5 + [ctypes.c_int64] * 2
+    library.fedsim_weighted_sums.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64] * 3
     return library
 
 

@@ -22,6 +22,7 @@ from fedsim.clients.kernels.native.statistics import Statistics
 from fedsim.clients.kernels.native.structs import LANES, Algorithm, Kind
 from fedsim.clients.kernels.tracing import table as ops
 from fedsim.clients.kernels.tracing.table import Layer, Shape, Table, UnsupportedError
+from fedsim.core.vector_pool import VectorPool
 
 _MAX_ENTRIES = 1 << 24
 """Positions within an example are float32 or int32."""
@@ -127,10 +128,10 @@ class Program:
             if node.weight is not None
         )
 
-    def allocate_vector(self, size: int | None = None) -> Floats:
+    def allocate_vector(self, size: int | None = None, pool: VectorPool | None = None) -> Floats:
         """Return an empty flat vector in which the largest parameter is aligned."""
         largest = self.sizes.index(max(self.sizes))
-        return allocate(self.offsets[-1] if size is None else size, self.offsets[largest])
+        return allocate(self.offsets[-1] if size is None else size, self.offsets[largest], pool)
 
 
 def lower(

@@ -134,8 +134,15 @@ class Network:
         shape = self.program.output_shape
         return len(shape) == 1 and examples.classes_needed <= shape[0]
 
-    def train(self, examples: Examples, stride: int, sizes: Sequence[int], rates: Sequence[float]) -> float:
-        """Take SGD steps on the cross-entropy, and return the sum of their losses. Step k starts at k * `stride`."""
+    def train(
+        self, examples: Examples, stride: int, sizes: Sequence[int], rates: Sequence[float], start: Floats | None = None
+    ) -> float:
+        """Take SGD steps on the cross-entropy, and return the sum of their losses. Step k starts at k * `stride`.
+
+        With `start`, training begins there, and the loaded vector receives the update. All parameters must train,
+        without clipping.
+        """
+        assert start is None or not (self.call.sgd.clip_norm or self._restrictions[0])
         self._check_labels(examples)
         self._check_size(min(sizes))
         self._read(Batch(examples, (len(sizes) - 1) * stride, max(sizes)))
@@ -149,7 +156,11 @@ class Network:
             call.steps = min(count, len(sizes) - first)
             self._point(call, "sizes", np.array(sizes[first : first + count], np.int64), call.steps, np.int64)
             self._point(call, "rates", np.array(rates[first : first + count], np.float64), call.steps, np.float64)
+            self._point(call, "initial", None if first else start, self._size)
+            self._point(call, "origin", None if first + count < len(sizes) else start, self._size)
             self._run("train")
+        # The model may lie in shared memory, which is reused once nothing refers to it.
+        self.arrays.update(initial=None, origin=None)
         return float(call.loss)
 
     def take_step(self, batch: Batch, rate: float, loss: BatchLoss | None = None) -> float:

@@ -50,7 +50,9 @@ class Layer(Structure):
 
 
 class Sgd(Structure):
-    _fields_ = _declare((c_void_p, "velocity shift start"), (c_float, "rate momentum decay pull clip_norm shift_decay"))
+    _fields_ = _declare(
+        (c_void_p, "velocity target shift start origin"), (c_float, "rate momentum decay pull clip_norm shift_decay")
+    )
 
 
 class Adam(Structure):
@@ -90,5 +92,5 @@ class Call(Structure):
         (c_int64, "row_size"),
         (c_double, "bound"),
         (c_int64, "steps stride"),
-        (c_void_p, "sizes rates"),
+        (c_void_p, "sizes rates initial origin"),
     )

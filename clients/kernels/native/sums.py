@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ctypes import c_void_p
+from ctypes import c_double, c_void_p
 from typing import Any
 
 import numpy as np
@@ -11,32 +11,79 @@ import numpy.typing as npt
 from fedsim.clients.kernels.base import Float64Sums
 from fedsim.clients.kernels.native.arrays import Floats, as_floats, get_address
 from fedsim.clients.kernels.native.library import load_library
-from fedsim.core.aggregation_requests import Vector, add_weighted_rows, compute_inner_products
+from fedsim.clients.lasting_rows import try_to_keep
+from fedsim.core.aggregation_requests import Total, Vector, add_weighted_rows, compute_inner_products
+from fedsim.core.sum_memory import allocate_sum
+from fedsim.core.unfinished_sums import DeferredSum
+
+MAX_WAITING_ROWS = 4
+"""One pass over a sum adds so many lasting rows. More would hold more memory, and save little time."""
 
 
-def add_rows(total: Vector | None, weights: Vector, rows: npt.NDArray[Any]) -> Vector:
-    """Do what `add_weighted_rows` does, adding each row to the total in turn."""
+class _WaitingRows(DeferredSum):
+    """A total, and the weighted rows that have yet to be added to it."""
+
+    def __init__(self, total: Vector | None, size: int) -> None:
+        self._total = total
+        self._size = size
+        self._weights: list[float] = []
+        self.rows: list[Floats] = []
+
+    def append(self, weights: Vector, rows: Floats) -> None:
+        if rows.shape != (len(weights), self._size):
+            raise ValueError(f"expected {len(weights)} rows of {self._size} entries, got the shape {rows.shape}")
+        self._weights += weights.tolist()
+        self.rows.append(rows)
+
+    def compute(self) -> Vector:
+        total = allocate_sum(self._size) if self._total is None else self._total
+        self._write(total, onto=None)
+        self._total = total
+        self._weights.clear()
+        self.rows.clear()
+        return total
+
+    def add_to(self, total: Vector) -> None:
+        self._write(total, onto=total)
+
+    def _write(self, target: Vector, onto: Vector | None) -> None:
+        count = len(self._weights)
+        sums = [get_address(vector, self._size, np.float64) for vector in (target, self._total, onto)]
+        rows = (c_void_p * count)(*(address for rows in self.rows for address in _locate_rows(rows)))
+        load_library().fedsim_sum_rows(*sums, (c_double * count)(*self._weights), rows, count, self._size)
+
+
+def add_rows(total: Total, weights: Vector, rows: npt.NDArray[Any]) -> Total:
+    """Do what `add_weighted_rows` does, adding each row to the total in turn. The result may be a `DeferredSum`."""
     if rows.dtype != np.float32:
         return add_weighted_rows(total, weights, rows)
-    count, size = rows.shape
-    rows = as_floats(rows)
-    weights = np.array(weights, np.float64)
-    terms = get_address(weights, count, np.float64), (c_void_p * count)(*_locate_rows(rows))
-    if total is None:
-        total = np.empty(size)
-        load_library().fedsim_weighted_sums(get_address(total, size, np.float64), *terms, 1, count, size)
-    else:
-        load_library().fedsim_add_rows(get_address(total, size, np.float64), *terms, count, 0, size)
-    return total
+    waiting = total if isinstance(total, _WaitingRows) else _WaitingRows(total, rows.shape[1])
+    waiting.append(weights, as_floats(rows))
+    return waiting if len(waiting.rows) < MAX_WAITING_ROWS and try_to_keep(rows) else waiting.compute()
 
 
 def multiply_rows(left: npt.NDArray[Any], right: npt.NDArray[Any]) -> Vector:
     """Do what `compute_inner_products` does."""
-    if left.dtype != np.float32 or right.dtype != np.float32 or left.shape != right.shape:
+    if not _can_multiply(left, right):
         return compute_inner_products(left, right)
     left, right = as_floats(left), as_floats(right)
     pairs = zip(_locate_rows(left), _locate_rows(right), strict=True)
     return np.array([load_library().fedsim_sum_products(x, y, left.shape[1]) for x, y in pairs])
+
+
+def multiply_and_square(left: npt.NDArray[Any], right: npt.NDArray[Any]) -> tuple[Vector, Vector]:
+    """Return `multiply_rows(left, right)` and `multiply_rows(right, right)` from one pass."""
+    if not _can_multiply(left, right):
+        return multiply_rows(left, right), multiply_rows(right, right)
+    left, right = as_floats(left), as_floats(right)
+    results = np.empty((len(left), 2))
+    for result, x, y in zip(results, _locate_rows(left), _locate_rows(right), strict=True):
+        load_library().fedsim_sum_products_and_squares(get_address(result, 2, np.float64), x, y, left.shape[1])
+    return results[:, 0], results[:, 1]
+
+
+def _can_multiply(left: npt.NDArray[Any], right: npt.NDArray[Any]) -> bool:
+    return bool(left.dtype == right.dtype == np.float32) and left.shape == right.shape
 
 
 def _locate_rows(rows: Floats) -> list[int]:
@@ -44,4 +91,4 @@ def _locate_rows(rows: Floats) -> list[int]:
     return [first + k * rows.strides[0] for k in range(len(rows))]
 
 
-NATIVE_SUMS = Float64Sums(add_rows, multiply_rows)
+NATIVE_SUMS = Float64Sums(add_rows, multiply_rows, multiply_and_square)

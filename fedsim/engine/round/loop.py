@@ -160,11 +160,14 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             self.on_phase("step", round)
             # The step, the record and the checkpoint happen together or not at all.
             with self.signals.defer_signals():
-                self.last_completed = completed = self.step(round, replies)
+                self.last_completed = self.step(round, replies)
                 self.on_phase("record", round)
-                self.record_round(round, completed, last=round == rounds)
+                self.record_round(round, self.last_completed, last=round == rounds)
                 self.on_phase("save", round)
                 self.save_checkpoint_if_due(round)
+            # The next round reuses the memory of this one's sums.
+            self.last_completed = None
+            del work, sent, replies
         self.report_background_evaluations(wait=True)
         for feature in self.features:
             feature.finish()

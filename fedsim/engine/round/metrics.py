@@ -5,7 +5,7 @@ Nothing here draws random numbers or affects training.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import isnan, sqrt
 from sys import float_info
@@ -16,6 +16,7 @@ import numpy.typing as npt
 
 from fedsim.clients.update_validation import METRIC_COUNT_PREFIX, METRIC_SUM_PREFIX
 from fedsim.core import Cohort, Diagnostics, Failure, Population, Reply, Strategy
+from fedsim.core.column_blocks import compute_dot
 from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
 from fedsim.core.rng import Mask
 from fedsim.core.state_serialization import SAVED_AS
@@ -63,7 +64,7 @@ def compute_round_metrics(
     values = {
         **compute_participation_metrics(outcome.cohort, outcome.failures, attendance),
         # In float32, the squares overflow long before the parameters do.
-        "params_norm": sqrt(compute_squared_norm(params.astype(np.float64))),
+        "params_norm": sqrt(compute_dot(params, params, lambda block: block.astype(np.float64))),
         "update_norm": 0.0 if outcome.update is None else sqrt(compute_squared_norm(outcome.update)),
     }
     if outcome.coefficients is not None:  # Only a rule that is linear in the clients' updates has coefficients.
@@ -75,9 +76,7 @@ def compute_round_metrics(
             values["train_loss"] = statistics["loss"] / clients
         values |= average_custom_metrics(statistics)
         if outcome.cohort_sum is not None:
-            values["update_variance"] = compute_update_variance(
-                clients, statistics["delta_square"], outcome.cohort_sum / clients
-            )
+            values["update_variance"] = measure_update_variance(outcome, clients)
     values |= traffic
     values["messages"] = 2.0 * len(outcome.replies)  # One task and one reply per node.
     # The model is sent once per node, regardless of how many of its clients train.
@@ -293,20 +292,32 @@ class RunTotals:
 
 
 def compute_squared_norm(vector: npt.NDArray[np.float64]) -> float:
-    """Return ||vector||^2. This avoids BLAS, whose rounding depends on the number of threads.
+    """Return ||vector||^2.
 
     >>> compute_squared_norm(np.array([3.0, 4.0]))
     25.0
     """
-    return float(np.einsum("i,i->", vector, vector))
+    return compute_dot(vector, vector)
 
 
-def compute_update_variance(count: float, square_norms: float, mean: npt.NDArray[np.float64]) -> float:
+def measure_update_variance(outcome: RoundResult, count: float) -> float:
+    """Return the variance of the `count` updates of a round whose `cohort_sum` is known."""
+    assert outcome.cohort_sum is not None
+
+    def to_mean(block: Vector) -> Vector:
+        return (block if outcome.cohort_factor == 1 else block * outcome.cohort_factor) / count
+
+    return compute_update_variance(count, outcome.cohort.statistics["delta_square"], outcome.cohort_sum, to_mean)
+
+
+def compute_update_variance(
+    count: float, square_norms: float, mean: Vector, transform: Callable[[Vector], Vector] = np.asarray
+) -> float:
     """Return the variance of the clients' updates from their number, their summed squared norms and their mean (d,).
 
     For n updates delta_i, the variance (1/n) sum_i ||delta_i - mean||^2 equals sum_i ||delta_i||^2 / n - ||mean||^2.
     The two terms cancel when the updates agree, so a result below the rounding error of these sums is reported as 0.
-    The variance of no updates is 0.
+    The variance of no updates is 0. An elementwise `transform` is applied to `mean` first.
 
     >>> compute_update_variance(2, 0.0 + 4.0, np.array([1.0]))
     1.0
@@ -314,6 +325,6 @@ def compute_update_variance(count: float, square_norms: float, mean: npt.NDArray
     if count == 0:
         return 0.0
     mean_square = square_norms / count
-    variance = mean_square - compute_squared_norm(mean)
+    variance = mean_square - compute_dot(mean, mean, transform)
     noise = (8 + count + len(mean) ** 0.5) * float_info.epsilon * mean_square
     return float(variance) if not variance <= noise else 0.0  # `not <=` preserves NaN, unlike `>`.

@@ -43,6 +43,7 @@ def drive_run_to_completion(run: Suspendable[T]) -> T:
                 pending = run.throw(error)
             else:
                 pending = run.send(collected)
+                del collected
     except StopIteration as end:
         result: T = end.value
         return result

@@ -12,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.backends.grid import CollectedReplies, RoundWork
+from fedsim.core.column_blocks import map_blocks
 from fedsim.core.contracts import SUMMED_DIAGNOSTICS, Parameters, RuleState
 from fedsim.core.state_serialization import SAVED_AS
 from fedsim.engine.round.loop import CompletedRound, PendingEvaluation, RoundLoop
@@ -86,7 +87,8 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return self.strategy.state.params[: self.experiment.trainer.layout.size]
 
     def is_model_finite(self) -> bool:
-        return bool(np.isfinite(self.progress.server.params).all())
+        params = self.progress.server.params
+        return all(map_blocks(lambda columns: np.isfinite(params[columns]).all(), len(params)))
 
     def build_per_client_metrics(
         self, round: int, completed: CompletedRound[RoundResult]

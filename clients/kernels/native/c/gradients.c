@@ -13,6 +13,11 @@ void deliver_part(const Call *call, const Parameter *p, Index n, const float *gr
         const Sgd sgd = sgd_from(call, p, first);
         float *weights = call->weights + p->offset + first;
         Index rest = count % LANES, whole = count - rest;
+        if (sgd.target) {
+            FOR_VECTORS (i, whole) descend_to_target(LANES, &sgd, weights, i, load(gradient + i));
+            if (rest) descend_to_target(rest, &sgd, weights, whole, load_few(gradient + whole, rest));
+            return;
+        }
         FOR_VECTORS (i, whole) descend(true, true, LANES, &sgd, weights, i, load(gradient + i));
         if (rest) descend(true, true, rest, &sgd, weights, whole, load_few(gradient + whole, rest));
     }

@@ -21,7 +21,11 @@ INLINE void descend_tile(Index rows, Index vectors, const Product *p, Index at, 
     Index row = p->c_row, next = at + rows * row;
     prefetch_tile(rows, vectors, p->c, next, row);
     if (sgd.velocity) prefetch_tile(rows, vectors, sgd.velocity, next, row);
-    if (sgd.shift || sgd.start) {
+    if (sgd.target) {
+        prefetch_tile(rows, vectors, sgd.target == p->c ? sgd.origin : sgd.target, next, row);
+        UNROLL (i, rows)
+            UNROLL (v, vectors) descend_to_target(LANES, &sgd, p->c, at + i * row + v * LANES, sum[i][v]);
+    } else if (sgd.shift || sgd.start) {
         prefetch_tile(rows, vectors, sgd.shift ? sgd.shift : sgd.start, next, row);
         UNROLL (i, rows)
             UNROLL (v, vectors) descend(true, true, LANES, &sgd, p->c, at + i * row + v * LANES, sum[i][v]);

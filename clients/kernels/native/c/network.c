@@ -110,6 +110,9 @@ void fedsim_train(Call *call) {
         step.batch = call->sizes[k];
         step.loss_scale = 1 / (double)step.batch;
         step.sgd.rate = (float)call->rates[k];
+        step.weights = k == 0 && call->initial ? (float *)call->initial : call->weights;
+        step.sgd.origin = k == call->steps - 1 ? call->origin : NULL;
+        step.sgd.target = step.weights != call->weights || step.sgd.origin ? call->weights : NULL;
         fedsim_differentiate(&step);
         if (clips) take_clipped_step(&step);
         call->loss += step.loss;

@@ -80,10 +80,11 @@ typedef struct {
 
 /* g += decay w + shift + pull (w - start);  velocity = momentum velocity + g;  w -= rate velocity.
  * The vectors are flat. A null one leaves its term out. With a positive `clip_norm`, the first of these becomes
- * g += shift + shift_decay w + pull (w - start);  g *= min(1, clip_norm / (|g| + 1e-6));  g += decay w. */
+ * g += shift + shift_decay w + pull (w - start);  g *= min(1, clip_norm / (|g| + 1e-6));  g += decay w.
+ * With a `target`, which excludes clipping, the new w goes there instead, less `origin`. */
 typedef struct {
-    float *velocity;
-    const float *shift, *start;
+    float *velocity, *target;
+    const float *shift, *start, *origin;
     float rate, momentum, decay, pull, clip_norm, shift_decay;
 } Sgd;
 
@@ -140,6 +141,8 @@ typedef struct {
     Index steps, stride;
     const int64_t *sizes;
     const double *rates;
+    const float *initial; /* If given, the first step reads these weights, which saves copying them. */
+    const float *origin;  /* If given, the last step subtracts these weights, and so leaves the update. */
 } Call;
 
 /* The entry points, in network.c, adam.c and sums.c. */
@@ -152,8 +155,9 @@ EXPORT void fedsim_update_moments(const Adam *adam);
 EXPORT void fedsim_take_adam_step(const Adam *adam);
 EXPORT double fedsim_sum_squares(const float *x, Index count);
 EXPORT double fedsim_sum_products(const float *x, const float *y, Index count);
-EXPORT void fedsim_add_rows(double *sum, const double *w, const float *const *rows, Index count, Index first,
-                            Index end);
+EXPORT void fedsim_sum_products_and_squares(double *results, const float *x, const float *y, Index count);
+EXPORT void fedsim_sum_rows(double *to, const double *from, const double *onto, const double *w,
+                            const float *const *rows, Index count, Index size);
 EXPORT void fedsim_weighted_sums(double *sums, const double *weights, const float *const *rows, Index num_sums,
                                  Index num_rows, Index size);
 

@@ -1,0 +1,56 @@
+"""Arithmetic on long vectors, in blocks whose temporary arrays stay in the cache. Blocks never change a result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+T = TypeVar("T")
+Array = npt.NDArray[Any]
+
+_RUN = 8192
+"""`einsum` sums an inner product in runs of this length, and adds the runs in order."""
+BLOCK = 8 * _RUN
+
+
+def map_blocks(function: Callable[[slice], T], size: int) -> list[T]:
+    """Call a function with each block of `size` columns. The calls must not depend on each other."""
+    return [function(slice(first, first + BLOCK)) for first in range(0, size, BLOCK)]
+
+
+def add_vectors(terms: Sequence[Array], out: Array) -> Array:
+    """Write ((0 + terms[0]) + terms[1]) + ... to `out`, and return it."""
+
+    def add(columns: slice) -> None:
+        total = np.add(terms[0][columns] if len(terms) else 0.0, 0.0, out=out[columns])
+        for term in terms[1:]:
+            total += term[columns]
+
+    map_blocks(add, len(out))
+    return out
+
+
+def compute_dot(one: Array, other: Array, transform: Callable[[Array], Array] = np.asarray) -> float:
+    """Return the inner product of two vectors, after an elementwise `transform` of both.
+
+    This avoids BLAS, whose rounding depends on the number of threads.
+
+    >>> compute_dot(np.array([3.0, 4.0]), np.array([3.0, 4.0]), lambda x: x / 2)
+    6.25
+    """
+
+    def multiply(columns: slice) -> Array:
+        left = transform(one[columns])
+        right = left if other is one else transform(other[columns])
+        whole = len(left) - len(left) % _RUN
+        runs: Array = np.einsum("ij,ij->i", left[:whole].reshape(-1, _RUN), right[:whole].reshape(-1, _RUN))
+        return runs if whole == len(left) else np.append(runs, np.einsum("i,i->", left[whole:], right[whole:]))
+
+    if len(one) <= BLOCK:
+        left = transform(one)
+        return float(np.einsum("i,i->", left, left if other is one else transform(other)))
+    with np.errstate(over="ignore", invalid="ignore"):
+        return float(np.concatenate(map_blocks(multiply, len(one))).cumsum()[-1])
