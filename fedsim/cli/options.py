@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
+import shutil
+import sys
+from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
-
-if TYPE_CHECKING:
-    from rich.console import Console
 
 
 class Device(StrEnum):
@@ -74,12 +74,15 @@ def parse_where_options(options: list[str] | None) -> dict[str, list[str]]:
     return wanted
 
 
-def create_console() -> Console:
-    """Return a Rich console for printing tables. It does not cut or wrap lines if the output goes to a file or pipe."""
-    from rich.console import Console
+def print_table(
+    title: str, header: Sequence[str], rows: Iterable[Sequence[str]], stub: int = 1, prose: int = 0
+) -> None:
+    """Print a `Table`. It does not wrap lines if the output goes to a file or pipe."""
+    from fedsim.analysis.render.text import render_text
+    from fedsim.analysis.views.table import Table
 
-    console = Console(highlight=False)
-    return console if console.is_terminal else Console(highlight=False, width=10_000)
+    table = Table(title, tuple(header), tuple(map(tuple, rows)), stub=stub, prose=prose)
+    typer.echo(render_text(table, shutil.get_terminal_size().columns if sys.stdout.isatty() else None))
 
 
 def collect_scenario_overrides(settings: list[str] | None, device: Device | None) -> list[str]:

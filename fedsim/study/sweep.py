@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.publish import write_study_figure
+from fedsim.analysis.render.text import render_csv
 from fedsim.analysis.results.paired_statistics import ConfidenceInterval, compute_t_confidence_interval
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.table import format_settings
 from fedsim.core import ScenarioError
-from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
 from fedsim.scenario import Scenario, expand_sweep, slugify
 from fedsim.scenario.lost_values import warn_of_lost_values
@@ -217,7 +217,7 @@ def sweep(
                     batch = batches.send(_execute_batch_of_runs(batch, runner, points, on_result))
         finally:
             result = Sweep(folder, tuple(points), scorer)
-            atomic_write(folder / CSV_FILE, escape_text_cells(result.table).to_csv(index=False).encode())
+            atomic_write(folder / CSV_FILE, render_csv(result.table).encode())
         outcomes = ((point.scenario, point.outcome) for point in points if point.outcome is not None)
         note_equal_client_weights(scenario, outcomes, on_progress)
         ended = [point.outcome for point in points if point.outcome is not None]

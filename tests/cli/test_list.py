@@ -4,7 +4,6 @@ import pytest
 
 from fedsim import data, models, optimizers, participation, strategies
 from fedsim.cli import main
-from fedsim.cli.scenario.listing import _format_component_table
 from fedsim.data import partitions
 from fedsim.optimizers import server
 from fedsim.strategies import corrections
@@ -52,13 +51,13 @@ def test_all_categories_are_listed_by_default(capsys: pytest.CaptureFixture[str]
     ]  # fmt: skip
 
 
-def test_on_a_terminal_of_80_columns_no_line_is_longer() -> None:
-    for members in (strategies.get_catalog(), data.get_catalog(), models.get_catalog(), participation.get_catalog()):
-        lines = _format_component_table(members, 80, {})
-        assert max(map(len, lines)) <= 80
-        assert " ".join(" ".join(lines).split()) == " ".join(
-            " ".join(_format_component_table(members, None, {})).split()
-        )
+def test_on_a_terminal_of_80_columns_no_line_is_longer(capsys, monkeypatch) -> None:
+    piped = listed(capsys)
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    lines = listed(capsys)
+    assert max(map(len, lines)) <= 80 < max(map(len, piped))
+    assert " ".join(lines).split() == " ".join(piped).split()
 
 
 def test_unknown_category_is_rejected_with_the_choices(capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,7 +13,7 @@ from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.schedules.report import (
-    bin_participation_gaps,
+    bin_by_doubling,
     build_schedule_statistics_table,
     schedule_statistics_to_dict,
 )
@@ -152,4 +152,4 @@ def test_gap_bin_widths_double() -> None:
     result = summarize_participation_process(
         Schedule(cohorts=((0,), (0,), (), (0,), (), (), (), (0,))).process(EnvironmentInfo(1, 1)), 8
     )
-    assert bin_participation_gaps(result) == [("1", 1 / 3), ("2", 1 / 3), ("3-4", 1 / 3)]
+    assert bin_by_doubling(result.gap_histogram, 1) == [("1", 1 / 3), ("2", 1 / 3), ("3-4", 1 / 3)]

@@ -21,7 +21,7 @@ def escape_markdown(text: str) -> str:
 def render_markdown(table: Table) -> str:
     """Return a table, followed by its caption."""
     header, *body = ([_format_cell(cell) for cell in row] for row in (table.flat_header, *table.rows))
-    rule = ["---" if k < table.stub else "---:" for k in range(len(header))]
+    rule = ["---:" if table.is_numeric(k) else "---" for k in range(len(header))]
     lines = [f"| {' | '.join(cells)} |" for cells in (header, rule, *body)]
     text = "\n".join([*lines, "", escape_markdown(" ".join([table.title, *table.notes])), ""])
     return text if table.appendix is None else f"{text}\n{render_markdown(table.appendix)}"

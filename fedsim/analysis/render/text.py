@@ -25,15 +25,16 @@ def render_text(table: TableContent, width: int | None = None) -> str:
         max(len(text) for text in (*heading.split(), *cells, "")) for heading, *cells in zip(header, *body, strict=True)
     ]
     while width and sum(widths) + 2 * len(widths) > width and max(widths) > 1:
-        # Long names wrap first, and then headings, so that a number stays on its line.
+        # Prose and long names wrap first, and then headings, so that a number stays on its line.
         urgency = [(own > needed[k], own * (1.5 if k == 0 else 1)) for k, own in enumerate(widths)]
-        widths[0 if widths[0] > LONG_NAME else urgency.index(max(urgency))] -= 1
-    lines = wrap_line(table.title, width)
+        long = (k for k in (*range(-table.prose, 0), 0) if widths[k] > LONG_NAME)
+        widths[next(long, urgency.index(max(urgency)))] -= 1
+    lines = [part for line in table.title.splitlines() for part in wrap_line(line, width) or [""]]
     for row in (header, *body):
         name = wrap_line(row[0], widths[0], "  " * (widths[0] > 10))
         for parts in zip_longest(name, *map(wrap_line, row[1:], widths[1:]), fillvalue=""):
-            cells = (f"  {part:{'<' if k < table.stub else '>'}{widths[k]}}" for k, part in enumerate(parts))
-            lines.append("".join(cells).rstrip())
+            cells = (f"  {part:{'>' if table.is_numeric(k) else '<'}{widths[k]}}" for k, part in enumerate(parts))
+            lines.append("".join(cells).rstrip().removeprefix("" if table.title else "  "))
     for note in table.notes:
         lines += wrap_line("  " + re.sub("^Bold:", "[ ]:", note), width, "    ")
     if table.appendix is not None:

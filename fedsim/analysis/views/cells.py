@@ -45,6 +45,7 @@ class TableContent:
     stub : the number of columns that name a row.
     outer : for each column, the headings above that in `header`, the outermost first.
     appendix : a table that belongs to the caption, such as what tuning chose.
+    prose : the number of columns at the end that hold words. Like the stub, they are aligned to the left.
     """
 
     title: str
@@ -54,6 +55,7 @@ class TableContent:
     stub: int = 1
     outer: tuple[tuple[str, ...], ...] = ()
     appendix: Self | None = None
+    prose: int = 0
 
     @classmethod
     def from_columns(
@@ -61,6 +63,10 @@ class TableContent:
     ) -> Self:
         """Build a table from the cells under each heading."""
         return cls(title, tuple(columns), tuple(zip(*columns.values(), strict=True)), tuple(notes))
+
+    def is_numeric(self, column: int) -> bool:
+        """Return whether a column is aligned to the right."""
+        return self.stub <= column < len(self.header) - self.prose
 
     @property
     def _headings(self) -> list[tuple[str, ...]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 from pathlib import Path
 from typing import Annotated
 
@@ -25,8 +24,9 @@ def export(
     fedsim export runs/short --out short.csv
     """
     from fedsim.analysis.frames import choose_results_database, load_and_check_metrics, open_database_for_reading
+    from fedsim.analysis.render.text import render_csv
     from fedsim.core.errors import ScenarioError
-    from fedsim.metrics.csv_escaping import escape_text_cells
+    from fedsim.system.files import atomic_write
 
     kind = format or out.suffix.lstrip(".")
     if kind not in ("csv", "parquet"):
@@ -35,12 +35,5 @@ def export(
         frame, problems = load_and_check_metrics(database, runs, metric or None)
     if problems:
         raise ScenarioError("\n".join(problems))
-    content = io.BytesIO()
-    if kind == "csv":
-        escape_text_cells(frame).to_csv(content, index=False)
-    else:
-        frame.to_parquet(content, index=False)
-    from fedsim.system.files import atomic_write
-
-    atomic_write(out, content.getvalue())
+    atomic_write(out, render_csv(frame).encode() if kind == "csv" else frame.to_parquet(index=False))
     typer.echo(f"{len(frame)} values of {frame['run'].nunique()} runs in {out}")

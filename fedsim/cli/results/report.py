@@ -26,11 +26,9 @@ def report(
     fedsim report runs/short --out report.html
     """
     from fedsim.analysis.frames import choose_results_database, open_database_for_reading, select_runs
-    from fedsim.core import ScenarioError
+    from fedsim.analysis.publish import choose_figure_format
 
-    kind = out.suffix.lower().lstrip(".")
-    if kind not in ("html", "png", "pdf", "svg"):
-        raise ScenarioError(f"--out {out}: the file name must end in .html, .png, .pdf or .svg")
+    kind = choose_figure_format(out)
     with open_database_for_reading(choose_results_database(runs, store)) as database:
         rows = select_runs(database.runs(), runs)
         from fedsim.analysis.report import build_report

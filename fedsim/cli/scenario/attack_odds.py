@@ -6,7 +6,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from fedsim.cli.options import create_console
+import typer
+
+from fedsim.cli.options import print_table
 
 if TYPE_CHECKING:
     from fedsim.core import EnvironmentInfo, ParticipationProcess
@@ -66,31 +68,26 @@ def show_attack_odds(
     _print_odds(numbers, world.num_clients)
     if (selector := get_adaptive_selector(scenario.effective_participation)) is not None:
         text = f"these are the odds among the available clients; the {selector.size:,} selected ones depend on training"
-        create_console().print(text, markup=False)
+        typer.echo(text)
     return {"attack": numbers}
 
 
 def _print_odds(numbers: dict[str, Any], num_clients: int) -> None:
-    from rich.table import Table
 
     def percent(share: float | None) -> str:
         return "" if share is None else f"{100 * share:.4g} %"
 
-    table = Table(f"{numbers['attackers']:,} attackers among {num_clients:,} clients", box=None, pad_edge=False)
-    table.add_column(f"mean of {numbers['seeds']} seeds" if numbers["seeds"] else "expected", justify="right")
-    table.add_column("observed", justify="right")
-    table.add_row(
-        "their share of the updates", *map(percent, (numbers["update_share"], numbers["update_share_observed"]))
-    )
+    rows = [("their share of the updates", percent(numbers["update_share"]), percent(numbers["update_share_observed"]))]
     for name, label in (("half", "at least half of"), ("above_f", f"more than f = {numbers['f']} in")):
         if event := numbers.get(name):
             seen = event["observed_cohorts"]
-            table.add_row(f"{label} a cohort", percent(event["in_one_cohort"]), f"{seen:,} of {numbers['rounds']:,}")
-            table.add_row(f"{label} some cohort", percent(event["in_some_cohort"]), "yes" if seen else "no")
-    console = create_console()
-    console.print("", table, markup=False)
+            rows.append((f"{label} a cohort", percent(event["in_one_cohort"]), f"{seen:,} of {numbers['rounds']:,}"))
+            rows.append((f"{label} some cohort", percent(event["in_some_cohort"]), "yes" if seen else "no"))
+    expected = f"mean of {numbers['seeds']} seeds" if numbers["seeds"] else "expected"
+    typer.echo()
+    print_table("", (f"{numbers['attackers']:,} attackers among {num_clients:,} clients", expected, "observed"), rows)
     if "f_over_stored" in numbers:
         text = (
             f"at most {numbers['attackers']:,} of {num_clients:,} rows are false, and f is {numbers['f_over_stored']:,}"
         )
-        console.print(f"with over: stored, cohorts do not matter: {text}", markup=False)
+        typer.echo(f"with over: stored, cohorts do not matter: {text}")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from fedsim.cli.options import SetOption
+from fedsim.cli.options import SetOption, print_table
 
 if TYPE_CHECKING:
     from fedsim.core import ClientData
@@ -129,38 +129,17 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
     from fedsim.data.reading.table_texts import UntokenizedTextData
     from fedsim.data.table import Table
 
-    labels = dataset.num_classes
-    rows: list[tuple[str, Any, str, str]] = [
-        ("examples", summary.num_examples, ".0f", f"{int(summary.num_examples.sum()):,} in all")
-    ]
-    rows += (
-        []
-        if not summary.label_counts.shape[1]
-        else [
-            ("labels", summary.num_distinct_labels, ".0f", f"of {labels}"),
-            (
-                "label entropy (bits)",
-                summary.label_entropy,
-                ".2f",
-                f"{np.log2(max(labels, 1)):.2f} if all labels are equally common",
-            ),
-            (
-                "label skew",
-                summary.total_variation_distance,
-                ".2f",
-                "total variation distance to the overall labels, from 0 to 1",
-            ),
-        ]
-    )
+    rows = [_summarize("examples", summary.num_examples, 0, f"{int(summary.num_examples.sum()):,} in all")]
+    if summary.label_counts.shape[1]:
+        uniform = f"{np.log2(max(dataset.num_classes, 1)):.2f} if all labels are equally common"
+        skew = "total variation distance to the overall labels, from 0 to 1"
+        rows.append(_summarize("labels", summary.num_distinct_labels, 0, f"of {dataset.num_classes}"))
+        rows.append(_summarize("label entropy (bits)", summary.label_entropy, 2, uniform))
+        rows.append(_summarize("label skew", summary.total_variation_distance, 2, skew))
     if isinstance(dataset, Partitioned):
         rows += _summarize_noise(dataset)
     typer.echo(f"{scenario.name}: {_describe_dataset(scenario, dataset)}\n")
-    typer.echo(f"{'per client':<22}{'min':>9}{'median':>9}{'mean':>9}{'max':>9}")
-    for name, values, form, note in rows:
-        mean_form = ".1f" if form == ".0f" else form
-        numbers = [f"{np.min(values):{form}}", f"{np.median(values):{form}}"]
-        numbers += [f"{np.mean(values):{mean_form}}", f"{np.max(values):{form}}"]
-        typer.echo(f"{name:<22}{''.join(f'{number:>9}' for number in numbers)}   {note}")
+    print_table("", ("per client", "min", "median", "mean", "max", ""), rows, prose=1)
     if len(summary.sampled_clients) < dataset.num_clients:
         typer.echo(
             f"(labels of {len(summary.sampled_clients):,} evenly spaced clients; the data are generated on demand)"
@@ -192,7 +171,14 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
     typer.echo(f"in memory   {_format_byte_size(dataset.nbytes)}")
 
 
-def _summarize_noise(dataset: Partitioned) -> list[tuple[str, Any, str, str]]:
+def _summarize(name: str, values: Any, decimals: int, note: str) -> tuple[str, ...]:
+    import numpy as np
+
+    low, median, high = (f"{value:.{decimals}f}" for value in np.percentile(values, [0, 50, 100]))
+    return name, low, median, f"{np.mean(values):.{decimals or 1}f}", high, note
+
+
+def _summarize_noise(dataset: Partitioned) -> list[tuple[str, ...]]:
     import numpy as np
 
     rows = []
@@ -200,27 +186,27 @@ def _summarize_noise(dataset: Partitioned) -> list[tuple[str, Any, str, str]]:
     if dataset.clean_y is not None:
         wrong = np.add.reduceat((dataset.y != dataset.clean_y)[dataset.order].astype(np.int64), starts)
         note = f"{int(wrong.sum()):,} in all, at {np.count_nonzero(wrong):,} clients"
-        rows.append(("share of wrong labels", wrong / dataset.num_examples, ".2f", note))
+        rows.append(_summarize("share of wrong labels", wrong / dataset.num_examples, 2, note))
     if dataset.shift is not None and dataset.shift.noise_sd is not None:
-        rows.append(("feature noise", dataset.shift.noise_sd[dataset.order[starts]], ".3f", "standard deviation"))
+        rows.append(_summarize("feature noise", dataset.shift.noise_sd[dataset.order[starts]], 3, "standard deviation"))
     return rows
 
 
 def _print_domains(dataset: Partitioned) -> None:
     import numpy as np
 
-    from fedsim.system.terminal import escape_control_characters
-
     if (domains := dataset.domains) is None:
         return
     owners = np.repeat(np.arange(dataset.num_clients), dataset.num_examples)
-    typer.echo(f"\n{'domain':<22}{'clients':>9}{'examples':>9}{'test':>9}")
+    rows = []
     for domain, name in enumerate(domains.names):
         holders, tested = owners[domains.rows[dataset.order] == domain], np.count_nonzero(domains.test == domain)
         if len(holders) or tested:
-            counts = "".join(f"{count:>9,}" for count in (len(np.unique(holders)), len(holders), tested))
+            counts = (f"{count:,}" for count in (len(np.unique(holders)), len(holders), tested))
             note = f"ids {holders.min()} to {holders.max()}" if len(holders) else "held out"
-            typer.echo(f"{escape_control_characters(name):<22}{counts}   {note}")
+            rows.append((name, *counts, note))
+    typer.echo()
+    print_table("", ("domain", "clients", "examples", "test", ""), rows, prose=1)
 
 
 def _print_quadratic_dataset(scenario: Scenario, dataset: QuadraticData) -> None:

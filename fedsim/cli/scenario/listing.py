@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import shutil
-import sys
 from collections.abc import Callable, Mapping
 from importlib.metadata import EntryPoint
 from pathlib import Path
-from textwrap import wrap
 from typing import Annotated
 
 import typer
 
+from fedsim.cli.options import print_table
 from fedsim.core import ScenarioError
 from fedsim.plugins.entry_points import find_entry_points
 
@@ -74,39 +72,23 @@ def listing(
             f"unknown category {what!r}; choose from {', '.join(catalogs)}{did_you_mean(what, catalogs)}"
         )
     from fedsim.scenario import load
+    from fedsim.scenario.config_types import get_docstring_summary_line
     from fedsim.scenario.plugins import list_plugin_classes
 
     plugins = [] if with_ is None else list_plugin_classes(load(with_))
-    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
     for number, category in enumerate([what] if what else catalogs):
         usage, list_members = catalogs[category]
-        typer.echo(("\n" if number else "") + f"{category}  ({usage})")
         group = f"fedsim.{category.replace('-', '_')}"
         in_category = {
             str(vars(cls)["plugin_ref"].text): cls for cls in plugins if vars(cls)["extension_point"].group == group
         }
         locations = {text: f" ({vars(cls)['plugin_ref'].location})" for text, cls in in_category.items()}
-        registered = {name: _describe_entry_point(point) for name, point in find_entry_points(group).items()}
-        lines = _format_component_table({**list_members(), **in_category}, width, locations)
-        lines += [f"  {name}  {origin}" for name, origin in registered.items()]
-        for line in lines:
-            typer.echo(line)
+        members = {**list_members(), **in_category}
+        rows = [(name, get_docstring_summary_line(cls) + locations.get(name, "")) for name, cls in members.items()]
+        rows += [(name, _describe_entry_point(point)) for name, point in find_entry_points(group).items()]
+        print_table(("\n" if number else "") + f"{category}  ({usage})", ("", ""), rows, prose=1)
 
 
 def _describe_entry_point(point: EntryPoint) -> str:
     """Return the `module:name` of an installed plugin and the package that provides it, without importing it."""
     return f"{point.value}" + (f" (package {point.dist.name} {point.dist.version})" if point.dist is not None else "")
-
-
-def _format_component_table(members: Mapping[str, type], width: int | None, locations: Mapping[str, str]) -> list[str]:
-    """Return one aligned line per component, with its name and description, wrapped to `width` if given."""
-    from fedsim.scenario.config_types import get_docstring_summary_line
-
-    column = max(map(len, members), default=0) + 4
-    lines = []
-    for name, cls in members.items():
-        text = get_docstring_summary_line(cls) + locations.get(name, "")
-        parts = wrap(text, max(width - column, 20), break_on_hyphens=False) if width else [text]
-        lines.append(f"  {name:<{column - 2}}{parts[0] if parts else ''}".rstrip())
-        lines.extend(" " * column + part for part in parts[1:])
-    return lines

@@ -9,16 +9,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from fedsim.cli.options import RoundsOption, SetOption, create_console
+from fedsim.cli.options import RoundsOption, SetOption, print_table
 from fedsim.cli.scenario.attack_odds import build_scenario_process, show_attack_odds
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from fedsim.analysis.views.chart import Picture
-    from fedsim.core.contracts import Ids
+    from fedsim.core.contracts import Ids, Vector
     from fedsim.participation.buffered.arrival_schedule import ServerStep
-    from fedsim.participation.schedules.statistics import ScheduleSummary
+    from fedsim.participation.schedules.statistics import Counts, ScheduleSummary
     from fedsim.scenario import Scenario
 
 MAX_LABEL_CLIENTS = 20_000
@@ -51,11 +49,9 @@ def participation(
     --------
     fedsim participation mine.yaml --rounds 50
     """
-    from fedsim.analysis.views.schedule import chart_schedule
     from fedsim.core import EnvironmentInfo, ScenarioError
     from fedsim.data.client_naming import get_client_names
     from fedsim.participation.named_groups import find_members
-    from fedsim.participation.schedules.report import schedule_statistics_to_dict
     from fedsim.participation.schedules.statistics import summarize_participation_process
     from fedsim.scenario import load, slugify
     from fedsim.scenario.lost_values import warn_of_merged_values
@@ -91,47 +87,37 @@ def participation(
     sample = _pick_evenly_spaced_clients(data.num_clients)
     labels = data.label_counts(sample)
     rates = (summary.participation_rates if summary.probabilities is None else summary.probabilities)[sample]
-    numbers = schedule_statistics_to_dict(summary, labels, rates)
+    title = f"{loaded.name}: {_describe_participation_process(loaded.effective_participation)}"
+    numbers, charts = _show_schedule(f"{title},", summary, labels, rates)
     if hasattr(process, "estimation_process") and summary.probabilities is not None:
         numbers["frequencies"] = summary.probabilities.tolist()
-    kind = _describe_participation_process(loaded.effective_participation)
-    _print_participation_summary(
-        numbers, summary, f"{loaded.name}: {kind}, {summary.num_clients:,} clients, {summary.rounds:,} rounds"
-    )
     numbers |= show_attack_odds(loaded, environment, summary.rounds)
-    _write_files(folder, f"{loaded.name}: {kind}", numbers, chart_schedule(summary, labels, rates))
+    _write_files(folder, title, numbers, charts)
 
 
 def _show_recorded_schedule(path: Path, rounds: int | None, out: Path | None) -> None:
-    from fedsim.analysis.views.schedule import chart_schedule
     from fedsim.participation.processes.schedule import CohortFileReplayProcess
     from fedsim.participation.schedules.file import read_schedule
-    from fedsim.participation.schedules.report import schedule_statistics_to_dict
     from fedsim.participation.schedules.statistics import summarize_participation_process
     from fedsim.scenario import slugify
-    from fedsim.system.terminal import escape_control_characters
 
     saved = read_schedule(path)
     summary = summarize_participation_process(CohortFileReplayProcess(saved), min(rounds or saved.rounds, saved.rounds))
     rates = summary.participation_rates
-    numbers = schedule_statistics_to_dict(summary) | {"frequencies": rates.tolist()}
-    name = escape_control_characters(path.absolute().parent.name if path.stem == "schedule" else path.stem)
-    _print_participation_summary(numbers, summary, f"{name}: {saved.clients:,} clients, {summary.rounds:,} rounds")
+    name = path.absolute().parent.name if path.stem == "schedule" else path.stem
+    numbers, charts = _show_schedule(f"{name}:", summary, None, rates)
     folder = out or Path("runs") / f"{slugify(name)}-participation"
-    _write_files(folder, name, numbers, chart_schedule(summary, None, rates))
+    _write_files(folder, name, numbers | {"frequencies": rates.tolist()}, charts)
 
 
 def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -> None:
     """Print and plot when client updates reach an asynchronous server, for `steps` steps or until the time limit."""
     from itertools import islice
 
-    from rich.table import Table
-
     from fedsim.analysis.views.schedule import chart_arrivals
     from fedsim.engine.experiment.build_from_scenario import build_experiment
     from fedsim.engine.experiment.effective_weights import predict_effective_weights
     from fedsim.participation.buffered import statistics
-    from fedsim.system.terminal import escape_control_characters
 
     experiment = build_experiment(scenario)  # The durations depend on the model's size.
     population, limit_s = experiment.population, None if scenario.stop is None else scenario.stop.max_virtual_s
@@ -150,22 +136,13 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     numbers = statistics.arrival_statistics_to_dict(counts, population.weights, effective)
     if scenario.groups and experiment.membership:
         numbers["groups"] = statistics.summarize_groups(counts, scenario.groups, experiment.membership)
-    title = escape_control_characters(f"{scenario.name}: {scenario.strategy.name}, buffered server")
+    title = f"{scenario.name}: {scenario.strategy.name}, buffered server"
 
-    console = create_console()
-    console.print(
-        f"{title}, {population.num_clients:,} clients, {counts.num_steps:,} steps", style="bold", markup=False
-    )
-    totals = Table(box=None, pad_edge=False, show_header=False)
-    clients = Table("fastest first", box=None, pad_edge=False)
-    for name in ("seconds per update", "updates", "target weight", "effective weight"):
-        clients.add_column(name, justify="right")
-    for total in statistics.build_async_statistics_table(numbers):
-        totals.add_row(*total)
-    for row in statistics.build_client_speed_table(counts, population.weights, effective):
-        clients.add_row(*row)
-    console.print(totals, "", clients, markup=False)
-    _print_histogram(console, "staleness", statistics.bin_staleness(counts.staleness_histogram))
+    heading = f"{title}, {population.num_clients:,} clients, {counts.num_steps:,} steps"
+    print_table(heading, ("", ""), statistics.build_async_statistics_table(numbers), prose=1)
+    header = ("fastest first", "seconds per update", "updates", "target weight", "effective weight")
+    print_table("\n", header, statistics.build_client_speed_table(counts, population.weights, effective))
+    _print_histogram("staleness", counts.staleness_histogram, first=0)
     if scenario.attack is not None:
         buffers = [step.cohort.clients for step in iterate_steps()]
         numbers |= show_attack_odds(scenario, experiment.environment_info, steps, buffers)
@@ -259,29 +236,24 @@ def _pick_evenly_spaced_clients(num_clients: int) -> Ids:
     return np.unique(np.linspace(0, num_clients - 1, min(num_clients, MAX_LABEL_CLIENTS)).astype(np.int64))
 
 
-def _print_participation_summary(numbers: dict[str, Any], summary: ScheduleSummary, title: str) -> None:
-    from rich.table import Table
-    from rich.text import Text
+def _show_schedule(
+    name: str, summary: ScheduleSummary, labels: Counts | None, rates: Vector
+) -> tuple[dict[str, Any], dict[str, Picture]]:
+    """Print a schedule's statistics, and return them with its charts."""
+    from fedsim.analysis.views.schedule import chart_schedule
+    from fedsim.participation.schedules.report import build_schedule_statistics_table, schedule_statistics_to_dict
 
-    from fedsim.participation.schedules.report import bin_participation_gaps, build_schedule_statistics_table
-    from fedsim.system.terminal import escape_control_characters
-
-    console = create_console()
-    table = Table(
-        title=Text(escape_control_characters(title)), title_justify="left", title_style="bold", box=None, pad_edge=False
-    )
-    table.add_column("quantity", no_wrap=True)
-    table.add_column("expected", justify="right", no_wrap=True)
-    table.add_column("observed", justify="right", no_wrap=True)
-    for row in build_schedule_statistics_table(numbers):
-        table.add_row(*row)
-    console.print(table, markup=False)
-    _print_histogram(console, "gaps between participations", bin_participation_gaps(summary))
+    numbers = schedule_statistics_to_dict(summary, labels, rates)
+    title = f"{name} {summary.num_clients:,} clients, {summary.rounds:,} rounds"
+    print_table(title, ("quantity", "expected", "observed"), build_schedule_statistics_table(numbers))
+    _print_histogram("gaps between participations", summary.gap_histogram, first=1)
+    return numbers, chart_schedule(summary, labels, rates)
 
 
-def _print_histogram(console: Console, title: str, bins: list[tuple[str, float]]) -> None:
-    if bins:
+def _print_histogram(title: str, counts: Ids, first: int) -> None:
+    from fedsim.participation.schedules.report import bin_by_doubling
+
+    if bins := bin_by_doubling(counts, first):
         longest = max(share for _, share in bins)
-        console.print(f"\n{title}", style="bold")
-        for name, share in bins:
-            console.print(f"{name:>13}  {100 * share:5.1f} %  {'█' * round(30 * share / longest)}", markup=False)
+        rows = [(name, f"{100 * share:.1f} %", "█" * round(30 * share / longest)) for name, share in bins]
+        print_table(f"\n{title}", ("", "", ""), rows, stub=0, prose=1)

@@ -21,8 +21,8 @@ from fedsim.cli.options import (
     collect_scenario_overrides,
 )
 from fedsim.cli.study.progress import (
+    end_study,
     exit_on_interrupt_signal,
-    print_dashboard_command,
     print_failed_runs,
     print_run_outcome,
     print_runs_without_clients,
@@ -176,12 +176,8 @@ def compare(
     parts = comparison.comparisons if isinstance(comparison, ComparisonGrid) else {"": comparison}
     for setting, part in parts.items():
         _print_before_answer(part, setting, details)
-    for reason in dict.fromkeys(reason for part in parts.values() for reason in part.rerun_reasons):
-        typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
     _print_answer(comparison, details)
-    print_dashboard_command(comparison.folder)
-    if comparison.exit_code:
-        raise typer.Exit(comparison.exit_code)
+    end_study(comparison.folder, comparison.exit_code, (text for part in parts.values() for text in part.rerun_reasons))
 
 
 def _parse_axes(options: Sequence[str]) -> dict[str, list[Any]]:

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from fedsim.cli.options import LanesOption, OverwriteStudyOption, ParallelOption, SeedsOption, SetOption
-from fedsim.cli.study.progress import exit_on_interrupt_signal, print_dashboard_command, print_scenario_warnings
+from fedsim.cli.study.progress import end_study, exit_on_interrupt_signal, print_failed_runs, print_scenario_warnings
 
 
 def phase(
@@ -103,8 +103,5 @@ def phase(
     typer.echo(
         f"\n{phase_map.folder}/: {', '.join((CSV_FILE, BORDERS_FILE, PNG_FILE, PDF_FILE))}, and a folder for each run"
     )
-    for run in phase_map.failed:
-        typer.echo(f"{run.folder.name}: {run.status}: {run.error}", err=True)
-    print_dashboard_command(phase_map.folder)
-    if phase_map.exit_code:
-        raise typer.Exit(phase_map.exit_code)
+    print_failed_runs((run.folder.name, run) for run in phase_map.failed)
+    end_study(phase_map.folder, phase_map.exit_code)

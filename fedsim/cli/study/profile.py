@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fedsim.cli.options import ScenarioArgument, SetOption, create_console
+from fedsim.cli.options import ScenarioArgument, SetOption, print_table
 
 if TYPE_CHECKING:
     from fedsim.study.profiling.profile import RunTimeProfile
@@ -50,34 +50,22 @@ def profile(
 
 
 def _print_profile(timings: RunTimeProfile) -> None:
-    from rich.table import Table
-    from rich.text import Text
 
     from fedsim.study.profiling.profile import PHASE_DESCRIPTIONS, PHASES
-    from fedsim.system.terminal import escape_control_characters
 
-    console = create_console()
     round_ms = 1e3 * timings.median_round_seconds
     title = f"{timings.name}: {round_ms:.2f} ms a round (median of {len(timings.rounds)}); mean ms by phase"
-    table = Table(
-        title=Text(escape_control_characters(title)), title_justify="left", title_style="bold", box=None, pad_edge=False
-    )
     shown = [
         phase
         for phase in PHASES
         if any(timings.compute_mean_phase_seconds(process, phase) > 0 for process in timings.process_names)
     ]
-    table.add_column("", no_wrap=True)
-    for phase in (*shown, "sum"):
-        table.add_column(phase, justify="right", no_wrap=True)
+    rows = []
     for process in timings.process_names:
         spent = [timings.compute_mean_phase_seconds(process, phase) for phase in shown]
-        table.add_row(
-            process, *(f"{1e3 * seconds:.3f}" if seconds else "-" for seconds in spent), f"{1e3 * sum(spent):.3f}"
-        )
-    console.print(table, markup=False)
-    console.print(f"\ntraining: {timings.training_description}", markup=False)
-    for phase in shown:
-        console.print(f"{phase:>10}  {PHASE_DESCRIPTIONS[phase]}", markup=False)
-    if "evaluate" not in shown and "driver" in timings.process_names:
-        console.print(f"{'evaluate':>10}  ran in a background thread and is not included above", markup=False)
+        rows.append((process, *(f"{1e3 * seconds:.3f}" if seconds else "-" for seconds in (*spent, sum(spent)))))
+    print_table(title, ("", *shown, "sum"), rows)
+    meanings = {phase: PHASE_DESCRIPTIONS[phase] for phase in shown}
+    if "driver" in timings.process_names:
+        meanings.setdefault("evaluate", "ran in a background thread and is not included above")
+    print_table(f"\ntraining: {timings.training_description}", ("", ""), meanings.items(), prose=1)

@@ -81,7 +81,11 @@ def print_failed_runs(failed: Iterable[tuple[str, RunResult]]) -> None:
         typer.echo(f"{label}: {outcome.status}: {outcome.error}", err=True)
 
 
-def print_dashboard_command(folder: Path) -> None:
-    """Print the command that opens a study's database in the dashboard."""
+def end_study(folder: Path, exit_code: int = 0, rerun_reasons: Iterable[str] = ()) -> None:
+    """Print why runs were repeated, and the command that opens the study in the dashboard. Exit if a run failed."""
+    for reason in dict.fromkeys(rerun_reasons):
+        typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
     path = folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder
     typer.echo(f"open the dashboard with: fedsim serve --store {shlex.quote(str(path))}")
+    if exit_code:
+        raise typer.Exit(exit_code)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fedsim.cli.options import DeviceOption, OverwriteStudyOption, ParallelOption, SetOption, collect_scenario_overrides
-from fedsim.cli.study.progress import exit_on_interrupt_signal, print_dashboard_command, print_scenario_warnings
+from fedsim.cli.study.progress import end_study, exit_on_interrupt_signal, print_scenario_warnings
 
 if TYPE_CHECKING:
     from fedsim.analysis.cards.result import PaperReproductionResult
@@ -127,7 +127,7 @@ def reproduce(
         runs = tuple(run for run in comparison.entries if not add or run.outcome.curves is None)
         print_failed_or_empty_runs(replace(comparison, entries=runs), setting and f", {setting}")
     if not quiet and any(result.folder.glob("*/summary.json")):
-        print_dashboard_command(result.folder)
+        end_study(result.folder)
 
 
 def _print_run_with_folder(run: ComparedRun) -> None:

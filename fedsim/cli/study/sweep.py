@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
-from math import nan
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -18,8 +18,8 @@ from fedsim.cli.options import (
     collect_scenario_overrides,
 )
 from fedsim.cli.study.progress import (
+    end_study,
     exit_on_interrupt_signal,
-    print_dashboard_command,
     print_failed_runs,
     print_run_outcome,
     print_runs_without_clients,
@@ -74,13 +74,9 @@ def sweep(
     typer.echo(
         f"\n{_build_sweep_results_table(result).as_text()}\n\n{result.folder}/: {CSV_FILE}, and a folder for each run"
     )
-    for reason in result.rerun_reasons:
-        typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
     print_failed_runs((point.settings_text, point.outcome) for point in result.failed if point.outcome is not None)
     print_runs_without_clients((point.settings_text, point.outcome) for point in result.points)
-    print_dashboard_command(result.folder)
-    if result.exit_code:
-        raise typer.Exit(result.exit_code)
+    end_study(result.folder, result.exit_code, result.rerun_reasons)
 
 
 def _print_run_result(point: SweepRun) -> None:
@@ -109,36 +105,19 @@ def _build_sweep_results_table(result: Sweep) -> Table:
 
     personal = (point.outcome.main_personalization_metric for point in result.points if point.outcome is not None)
     main = [*dict.fromkeys(filter(None, personal)), *MAIN_METRICS]
-    axes = list(result.points[0].values)
-    trial_column = ("ended",) if result.scorer is not None else ()
     seeds = len({point.values["seed"] for point in result.points if "seed" in point.values})
-    if seeds > 1:
-        groups = result.average_over_seeds()
-        others = [axis for axis in axes if axis != "seed"]
-        names = [name for name in main if any(name in means for _, _, means in groups)]
-        rows = [
-            (
-                *(format_hyperparameter_value(values[axis]) for axis in others),
-                *(result.get_trial_status(values["trial"]) for _ in trial_column),
-                f"{succeeded}/{seeds}",
-                *(format_mean_with_interval(means[n]) if n in means else "–" for n in names),
-            )
-            for values, succeeded, means in groups
-        ]
-        return Table(
-            f"mean ± 95 % over {seeds} seeds",
-            (*others, *trial_column, "runs", *map(get_display_name, names)),
-            tuple(rows),
-        )
-    finals = [point.outcome.measured if point.outcome is not None else {} for point in result.points]
-    names = [name for name in main if any(name in final for final in finals)]
-    rows = [
-        (
-            *(format_hyperparameter_value(point.values[axis]) for axis in axes),
-            *(result.get_trial_status(point.values["trial"]) for _ in trial_column),
-            point.outcome.status if point.outcome is not None else "not run",
-            *(format_number(final.get(name, nan), ".4g") for name in names),
-        )
-        for point, final in zip(result.points, finals, strict=True)
-    ]
-    return Table("runs", (*axes, *trial_column, "status", *map(get_display_name, names)), tuple(rows))
+    lines: list[tuple[Mapping[str, Any], str, dict[str, str]]] = []
+    for values, succeeded, means in result.average_over_seeds() if seeds > 1 else ():
+        lines.append((values, f"{succeeded}/{seeds}", {name: format_mean_with_interval(means[name]) for name in means}))
+    for point in result.points if seeds <= 1 else ():
+        status, final = (point.outcome.status, point.outcome.measured) if point.outcome else ("not run", {})
+        lines.append((point.values, status, {name: format_number(final[name], ".4g") for name in final}))
+    settings, statuses, scores = zip(*lines, strict=True)
+    columns = {axis: [format_hyperparameter_value(values[axis]) for values in settings] for axis in settings[0]}
+    if result.scorer is not None:
+        columns["ended"] = [result.get_trial_status(values["trial"]) for values in settings]
+    columns["runs" if seeds > 1 else "status"] = [*statuses]
+    for name in main:
+        if any(name in own for own in scores):
+            columns[get_display_name(name)] = [own.get(name, "–") for own in scores]
+    return Table.from_columns(f"mean ± 95 % over {seeds} seeds" if seeds > 1 else "runs", columns)

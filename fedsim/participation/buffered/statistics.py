@@ -109,7 +109,7 @@ def build_async_statistics_table(summary: dict[str, Any]) -> list[tuple[str, str
         ("simulated time (s)", f"{summary['virtual_s']:,.6g}"),
         ("client updates", f"{summary['client_updates']:,}"),
         *(
-            (f"  of the group {name}", f"{100 * group['update_share']:.3g} %")
+            (f"updates of the group {name}", f"{100 * group['update_share']:.3g} %")
             for name, group in summary.get("groups", {}).items()
         ),
         ("dropped updates", f"{summary['dropped']:,}"),
@@ -145,18 +145,3 @@ def build_client_speed_table(
         )
         for group in groups
     ]
-
-
-def bin_staleness(histogram: Ids) -> list[tuple[str, float]]:
-    """Group a staleness histogram into the bins 0, 1, 2-3, 4-7, ..., and return each bin's share of the updates.
-
-    >>> bin_staleness(np.array([1, 0, 2, 1]))
-    [('0', 0.25), ('1', 0.0), ('2-3', 0.75)]
-    """
-    bins, first = [], 0
-    while first < len(histogram) and histogram.any():
-        last = max(first, 2 * first - 1)
-        share = float(histogram[first : last + 1].sum() / histogram.sum())
-        bins.append((f"{first}" if first == last else f"{first}-{last}", share))
-        first = last + 1
-    return bins

@@ -94,17 +94,18 @@ def build_schedule_statistics_table(numbers: dict[str, Any]) -> list[tuple[str, 
     return table
 
 
-def bin_participation_gaps(summary: ScheduleSummary) -> list[tuple[str, float]]:
-    """Group the gaps between a client's participations into bins of 1, 2, 3-4, 5-8, ... rounds, with their shares."""
-    total = int(summary.gap_histogram.sum())
-    if total == 0:
-        return []
-    longest = int(np.flatnonzero(summary.gap_histogram)[-1])
-    bins, first, last = [], 1, 1
-    while first <= longest:
-        name = f"{first}" if first == last else f"{first}-{last}"
-        bins.append((name, float(summary.gap_histogram[first : last + 1].sum()) / total))
-        first, last = last + 1, 2 * last
+def bin_by_doubling(counts: Counts, first: int) -> list[tuple[str, float]]:
+    """Group a histogram from its `first` value on into bins of the widths 1, 1, 2, 4, ..., and return their shares.
+
+    >>> bin_by_doubling(np.array([1, 0, 2, 1]), first=0)
+    [('0', 0.25), ('1', 0.0), ('2-3', 0.75)]
+    """
+    bins, start = [], first
+    while counts[start:].any():
+        end = start + max(1, start - first)
+        name = f"{start}" if end == start + 1 else f"{start}-{end - 1}"
+        bins.append((name, float(counts[start:end].sum() / counts.sum())))
+        start = end
     return bins
 
 
