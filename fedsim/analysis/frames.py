@@ -5,11 +5,12 @@ from __future__ import annotations
 import csv
 import os
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.analysis.run_result import RunResult
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
 from fedsim.plugins.typo_suggestions import did_you_mean
@@ -18,7 +19,6 @@ if TYPE_CHECKING:
     import pandas as pd
     from sqlalchemy import URL
 
-    from fedsim.analysis.run_result import RunResult
     from fedsim.store.database import RunRow, Store
 
 DEFAULT_DATABASE = "runs/fedsim.db"
@@ -102,7 +102,8 @@ def load_and_check_metrics(
     from fedsim.store.queries import list_metric_names
 
     rows = store.runs() if runs is None else select_runs(store.runs(), runs)
-    frame = _build_metrics_dataframe(rows, store.values(None if runs is None else [row.run for row in rows], metrics))
+    values = store.values(None if runs is None else [row.run for row in rows], metrics)
+    frame = _build_metrics_dataframe([*map(vars, rows)], values)
     missing = [name for name in metrics or () if name not in {*frame["metric"]}]
     if not missing:
         return frame, []
@@ -125,17 +126,7 @@ def load_run(folder: str | Path) -> pd.DataFrame:
     """Return one run's metrics as a long-format DataFrame, from the results database or else from rounds.csv."""
     from fedsim.metrics.summary import read_summary
 
-    summary = read_summary(folder)
-    store = find_database_with_all_metrics(Path(folder), summary)
-    if store is not None:
-        try:
-            return load(store, runs=[str(summary["run"])])
-        except ScenarioError:
-            pass  # The store was removed or replaced, so fall back to rounds.csv.
-    frame = read_rounds_csv(folder).melt("round", var_name="metric", value_name="value").dropna(subset="value")
-    for name in ("run", "name", "strategy", "seed"):
-        frame[name] = summary.get(name)
-    return frame.sort_values(["metric", "round"], kind="stable", ignore_index=True)[list(COLUMNS)]
+    return load_runs([RunResult(Path(folder), "", read_summary(folder))])
 
 
 def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -> pd.DataFrame:
@@ -147,32 +138,26 @@ def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -
     """
     import pandas as pd
 
-    by_store: dict[str, dict[str, Path]] = {}
+    by_store: dict[str | None, list[RunResult]] = {}
+    for run in runs:
+        address = find_database_with_all_metrics(run.folder, run.summary) if run.curves is None else None
+        by_store.setdefault(address, []).append(run)
     frames = []
-    for result in runs:
-        if result.curves is not None:
-            about = [result.summary.get(name) for name in COLUMNS[:4]]
-            wanted = sorted(name for name in result.curves if metrics is None or name in metrics)
-            rows = [
-                (*about, round, name, value)
-                for name in wanted
-                for round, value in zip(*result.curves[name], strict=True)
-            ]
-            frames.append(pd.DataFrame(rows, columns=list(COLUMNS)))
-            continue
-        address = find_database_with_all_metrics(result.folder, result.summary) or ""
-        by_store.setdefault(address, {})[str(result.summary["run"])] = result.folder
-    for store, folders in by_store.items():
+    for store, members in by_store.items():
         stored_ids: list[str] = []
         with suppress(ScenarioError):  # The store may have been removed or replaced.
             if store:
                 with open_database_for_reading(store) as opened:
-                    stored = opened.runs([*folders])
+                    stored = opened.runs([str(run.summary["run"]) for run in members])
                     stored_ids = [row.run for row in stored]
-                    frames.append(_build_metrics_dataframe(stored, opened.values(stored_ids, metrics)))
-        for run in (run for run in folders if run not in stored_ids):
-            frame = load_run(folders[run])
-            frames.append(frame if metrics is None else frame[frame["metric"].isin(metrics)])
+                    frames.append(_build_metrics_dataframe([*map(vars, stored)], opened.values(stored_ids, metrics)))
+        for run in (run for run in members if run.summary.get("run") not in stored_ids):
+            curves = read_csv_curves(run.folder) if run.curves is None else run.curves
+            names = sorted(name for name in curves if metrics is None or name in metrics)
+            values = [
+                (run.summary.get("run"), at, name, y) for name in names for at, y in zip(*curves[name], strict=True)
+            ]
+            frames.append(_build_metrics_dataframe([run.summary], values))
     frames = [frame for frame in frames if len(frame)]
     return pd.concat(frames, ignore_index=True) if frames else pd.DataFrame(columns=list(COLUMNS))
 
@@ -192,6 +177,12 @@ def read_rounds_csv(folder: str | Path) -> pd.DataFrame:
         {name: [float(cell or "nan") for cell in column] for name, column in zip(header, columns, strict=True)}
     )
     return frame.astype({"round": "int64"})
+
+
+def read_csv_curves(folder: str | Path) -> dict[str, tuple[Any, Any]]:
+    """Return the (rounds, values) of each metric that a run's rounds.csv has values of."""
+    columns = {str(name): values.dropna() for name, values in read_rounds_csv(folder).set_index("round").items()}
+    return {name: (column.index.to_numpy(), column.to_numpy()) for name, column in columns.items() if len(column)}
 
 
 def open_database_for_reading(store: str | Path) -> Store:
@@ -238,7 +229,6 @@ def count_runs(file: str | Path) -> int:
 def resolve_database_location(store: str | Path) -> str | Path:
     """Return the file or URL of the results database, given that file or URL, its folder, or a run or study folder."""
     from fedsim.metrics.output_paths import locate_database_from_summary
-    from fedsim.metrics.summary import read_summary
 
     if "://" in str(store):
         return store
@@ -250,9 +240,9 @@ def resolve_database_location(store: str | Path) -> str | Path:
     inside, beside = folder / "fedsim.db", folder.absolute().parent / "fedsim.db"
     if inside.exists():
         return inside
-    for run_folder in (folder, *sorted(path.parent for path in folder.glob("*/summary.json"))):
-        with suppress(ScenarioError):  # Skip damaged summaries.
-            if recorded := locate_database_from_summary(run_folder, read_summary(run_folder)):
+    for run_folder, summary in _read_summaries(folder):
+        with suppress(ScenarioError):
+            if recorded := locate_database_from_summary(run_folder, summary):
                 return recorded
     return beside if beside.exists() else inside
 
@@ -295,7 +285,9 @@ def select_runs(rows: Sequence[RunRow], arguments: Sequence[str], *, match_moved
             raise ScenarioError("the run argument is empty; give an id, a name or a folder")
         path = os.path.abspath(resolve_path(argument))
         exact = [row for row in rows if argument in (row.run, row.name)] or _list_runs_in_folder(rows, path)
-        exact = exact or (_find_runs_by_summary_files(rows, path) if match_moved_folders else [])
+        if not exact and match_moved_folders and os.path.isdir(path):
+            ids = {summary.get("run") for _, summary in _read_summaries(Path(path))}
+            exact = [row for row in rows if row.run in ids]
         hits = exact or [row for row in rows if row.run.startswith(argument)]
         if not hits:
             latest = ", ".join(f"{row.run} ({row.name})" for row in rows[:5]) or "none"
@@ -321,17 +313,13 @@ def _list_runs_in_folder(rows: Sequence[RunRow], folder: str) -> list[RunRow]:
     return list(latest.values())
 
 
-def _find_runs_by_summary_files(rows: Sequence[RunRow], folder: str) -> list[RunRow]:
-    """Return the runs whose summary.json is in a folder or its subfolders, even if the folder has been moved."""
+def _read_summaries(folder: Path) -> Iterator[tuple[Path, Mapping[str, Any]]]:
+    """Yield the summaries in a folder and its subfolders, each after its folder. Damaged ones are skipped."""
     from fedsim.metrics.summary import read_summary
 
-    if not os.path.isdir(folder):
-        return []
-    ids = set()
-    for run_folder in (Path(folder), *(path.parent for path in Path(folder).glob("*/summary.json"))):
+    for run_folder in (folder, *sorted(path.parent for path in folder.glob("*/summary.json"))):
         with suppress(ScenarioError):
-            ids.add(read_summary(run_folder).get("run"))
-    return [row for row in rows if row.run in ids]
+            yield run_folder, read_summary(run_folder)
 
 
 def _get_run_folder_and_parent(row: RunRow) -> tuple[str, ...]:
@@ -342,10 +330,10 @@ def _get_run_folder_and_parent(row: RunRow) -> tuple[str, ...]:
     return (str(folder), str(folder.parent))
 
 
-def _build_metrics_dataframe(rows: Sequence[RunRow], values: Sequence[tuple[str, int, str, float]]) -> pd.DataFrame:
+def _build_metrics_dataframe(runs: Sequence[Mapping[str, Any]], values: Sequence[tuple[Any, ...]]) -> pd.DataFrame:
     import pandas as pd
 
     frame = pd.DataFrame(values, columns=["run", "round", "metric", "value"])
     for column in ("name", "strategy", "seed"):
-        frame[column] = frame["run"].map({row.run: getattr(row, column) for row in rows})
+        frame[column] = frame["run"].map({run.get("run"): run.get(column) for run in runs})
     return frame.astype({"round": "int64", "value": "float64"})[list(COLUMNS)]

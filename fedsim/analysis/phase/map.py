@@ -199,21 +199,11 @@ class PhaseMap:
         names = [f"{measure}{end}" for measure in measures for end in ("", "_low", "_high")]
         rows = []
         for trial in self.trials:
-            numbers = [
-                value
-                for interval in (trial.log_distance_ratio, trial.loss_difference)
-                for value in (interval.mean, interval.low, interval.high)
-            ]
-            rows.append(
-                [
-                    trial.cell.x,
-                    trial.cell.y,
-                    trial.predicted_winner,
-                    trial.neighbor_winner,
-                    *numbers,
-                    trial.log_distance_ratio.mean < 0,
-                ]
+            row = dict(
+                zip(columns, (trial.cell.x, trial.cell.y, trial.predicted_winner, trial.neighbor_winner), strict=True)
             )
+            row |= trial.log_distance_ratio.as_columns(measures[0]) | trial.loss_difference.as_columns(measures[1])
+            rows.append(row | {"confirmed": trial.log_distance_ratio.mean < 0})
         return pd.DataFrame(rows, columns=[*columns, *names, "confirmed"])
 
     def as_table(self) -> Table:
@@ -256,9 +246,7 @@ def _build_update_error_table_row(phase_map: PhaseMap, cell: PhaseDiagramCell, l
         "strategy": label,
         "bias2": compute_t_confidence_interval(errors.bias2).mean,
         "variance": compute_t_confidence_interval(errors.variance).mean,
-        "error": error.mean,
-        "error_low": error.low,
-        "error_high": error.high,
+        **error.as_columns("error"),
         "times_least": margin.mean
         if margin is not None
         else 1.0

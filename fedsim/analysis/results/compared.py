@@ -341,11 +341,9 @@ class ComparisonStatistics:
             row: dict[str, Any] = {"strategy": label, "seeds": len(self.seeds), "failed": failed}
             for measure in self.measures:
                 summary = self.summaries[measure.name][label]
-                row |= _split_interval(measure.name, summary.interval) | {
-                    f"{measure.name}_seeds": summary.interval.count
-                }
+                row |= summary.interval.as_columns(measure.name) | {f"{measure.name}_seeds": summary.interval.count}
                 if summary.difference is not None:
-                    row |= _split_interval(f"{measure.name}_difference", summary.difference)
+                    row |= summary.difference.as_columns(f"{measure.name}_difference")
                     row[f"{measure.name}_p"] = summary.difference.p_value
                     row[f"{measure.name}_p_holm"] = summary.p_holm
             if self.target is not None:
@@ -354,7 +352,7 @@ class ComparisonStatistics:
                 row["rounds_to_target_censored"] = median.censored
                 row["reached"] = sum(not run.censored for run in self.rounds_to_target[label])
                 if label != self.baseline:
-                    row |= _split_interval("rounds_to_target_difference", self.compute_extra_rounds_to_target(label))
+                    row |= self.compute_extra_rounds_to_target(label).as_columns("rounds_to_target_difference")
                     row["rounds_to_target_p_logrank"] = self.compute_log_rank_p_value(label)
             rows.append(row)
         frame = pd.DataFrame(rows).set_index("strategy")
@@ -407,7 +405,3 @@ def _describe_compared_run(entry: ComparedRun) -> RunRow:
     summary = {"run": f"{entry.label}, seed {entry.seed}", **outcome.summary}
     row = describe_run(outcome.folder, summary, read_scenario_text(outcome.folder))
     return replace(row, seed=entry.seed, status="failed" if outcome.exit_code else "completed")
-
-
-def _split_interval(name: str, interval: ConfidenceInterval) -> dict[str, float]:
-    return {name: interval.mean, f"{name}_low": interval.low, f"{name}_high": interval.high}

@@ -41,6 +41,10 @@ class ConfidenceInterval:
         half = (self.high - self.low) / 2
         return 0.0 if half < 1e-12 * abs(self.mean) else half
 
+    def as_columns(self, name: str) -> dict[str, float]:
+        """Return the mean and the ends as the columns `NAME`, `NAME_low` and `NAME_high` of a frame."""
+        return {name: self.mean, f"{name}_low": self.low, f"{name}_high": self.high}
+
 
 @dataclass(frozen=True)
 class PairedDifference(ConfidenceInterval):

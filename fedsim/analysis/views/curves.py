@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
@@ -11,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, choose_band, compute_confidence_band
-from fedsim.analysis.results.facts import explain_zero_gap, list_chart_caveats
+from fedsim.analysis.results.facts import list_chart_caveats
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.measures import Measure
 from fedsim.analysis.results.run_grouping import find_common_scenario_name
@@ -24,7 +25,6 @@ from fedsim.analysis.results.run_set import (
     is_fraction,
     list_axes,
     note_training_examples,
-    pick_run_per_seed,
     shorten_key,
 )
 from fedsim.analysis.results.variance import AVERAGED, is_estimate
@@ -39,9 +39,6 @@ from fedsim.store.database import RunRow, Store
 _DATASET_KEYS = ("data.dataset", "data.path", "data.subset", "data.label")
 MAX_POINTS = 400
 """The maximum number of points in a curve."""
-
-
-RunsByLabel = dict[str, list[RecordedRun]]
 
 
 @dataclass(frozen=True)
@@ -95,46 +92,41 @@ class MetricCurvesFigure:
         return [self.runs.check_key(key.strip(), "--panels") for key in self.config.panels.split(",") if key.strip()]
 
     @cached_property
-    def _runs_by_panel(self) -> dict[Coordinates, RunsByLabel]:
+    def _results(self) -> dict[Coordinates, dict[str, Results]]:
+        """The methods' runs by panel, and by their value of the setting on the x axis, or "" without one."""
         shown = [key for key in (*self._panel_keys, self._x_key) if key is not None]
         labels = self.runs.name_series([key for key in shown if key != METHOD])
-        by_label: dict[tuple[str, str], list[RecordedRun]] = {}
-        for run in self.runs.runs:
-            if run.row.run in labels:
-                by_label.setdefault((run.name_method(shown), labels[run.row.run]), []).append(run)
-        order = [label for _, label in self.runs.order([METHOD, "label"], {key: by_label[key] for key in by_label})]
         groups, panels = self.runs.group_all(self._panel_keys), {}
         for place in self.runs.order(self._panel_keys, groups):
-            runs: RunsByLabel = {label: [] for label in order}
+            by_label: dict[Coordinates, list[RecordedRun]] = {}
             for run in (run for run in groups[place] if run.row.run in labels):
-                runs[labels[run.row.run]].append(run)
-            panels[place] = {label: members for label, members in runs.items() if members}
+                by_label.setdefault((run.name_method(shown), labels[run.row.run]), []).append(run)
+            by_x: dict[str, dict[str, list[RecordedRun]]] = {}
+            for method, label in self.runs.order([METHOD, "label"], by_label):
+                for run in by_label[method, label]:
+                    by_x.setdefault((self._x_key and run.get_value(self._x_key)) or "", {}).setdefault(
+                        label, []
+                    ).append(run)
+            panels[place] = {x: Results.from_names(self.runs, runs, self.config.smooth) for x, runs in by_x.items()}
         return panels
-
-    def _split_by_x(self, runs: Sequence[RecordedRun]) -> dict[str, list[RecordedRun]]:
-        by_value: dict[str, list[RecordedRun]] = {}
-        for run in runs:
-            by_value.setdefault((self._x_key and run.get_value(self._x_key)) or "", []).append(run)
-        return by_value
 
     @cached_property
     def _repeats(self) -> list[tuple[str, Results]]:
-        """The groups of runs that are averaged, each with its curve's label."""
-        curves = (pair for panel in self._runs_by_panel.values() for pair in panel.items())
-        return [(label, Results(self.runs, {"": g})) for label, runs in curves for g in self._split_by_x(runs).values()]
+        """The label of each group of runs that is averaged, with the results that hold it."""
+        return [(label, one) for panel in self._results.values() for one in panel.values() for label in one.groups]
 
     @cached_property
     def band(self) -> str:
         """The kind of band. By default, it suits the curve with the fewest seeds that has a band."""
-        counts = (len(results.drawn[""]) for _, results in self._repeats)
+        counts = (len(results.drawn[label]) for label, results in self._repeats)
         return self.config.band or choose_band(min((count for count in counts if count > 1), default=1))
 
     @property
     def excluded_runs_note(self) -> str:
         """A note on the failed, unfinished or repeated runs that the curves omit, or an empty string."""
-        excluded = ((label, group.describe_excluded("", drawn=not self._x_key)) for label, group in self._repeats)
+        excluded = ((label, group.describe_excluded(label, drawn=not self._x_key)) for label, group in self._repeats)
         notes = [f"{label}: {note}" for label, note in excluded if note]
-        if earlier := len(self.runs.runs) - sum(len(results.groups[""]) for _, results in self._repeats):
+        if earlier := len(self.runs.runs) - sum(len(results.groups[label]) for label, results in self._repeats):
             notes.append(f"{earlier} that a later call of the study replaced, or that never started")
         return "; ".join(notes)
 
@@ -188,15 +180,16 @@ class MetricCurvesFigure:
     def _build_subplots(self, metric: str, styles: Mapping[str, int]) -> list[MetricSubplot]:
         subplots = []
         compute = self._compute_mean_curve if self._x_key is None else self._compute_final_values
-        for place, by_label in self._runs_by_panel.items():
-            curves = {label: compute(runs, metric) for label, runs in by_label.items()}
+        for place, by_x in self._results.items():
+            labels = dict.fromkeys(label for results in by_x.values() for label in results.groups)
+            curves = {label: compute(by_x, label, metric) for label in labels}
             curves = {label: c.clip_to_range(*get_metric_bounds(metric)) for label, c in curves.items() if len(c.mean)}
             pairs = list(zip(self._panel_keys, place, strict=True))
             title = ", ".join(
                 [self.runs.get_title(metric), *(f"{key.rpartition('.')[2]} {text}" for key, text in pairs)]
             )
             setting = ", ".join(format_key_value(key, text) for key, text in pairs)
-            shown = [run for runs in by_label.values() for run in runs]
+            shown = [run for results in by_x.values() for runs in results.groups.values() for run in runs]
             note = note_training_examples(metric, shown)
             setting += note if setting else ""
             if curves:
@@ -214,37 +207,34 @@ class MetricCurvesFigure:
             averaged = Measure(self.runs, metric, self.config.smooth).description if self._x_key else AVERAGED
             averaged = averaged.removeprefix("as the ")
         notes = self._describe_stand_ins(metric, {label for subplot in subplots for label in subplot.curves})
-        if self._x_key is None:
-            panels = self._runs_by_panel.items()
-            settings = {", ".join(at): Results.from_names(self.runs, runs, self.config.smooth) for at, runs in panels}
-            notes += list_chart_caveats(settings, metric)
-        else:
-            notes += tuple({note for subplot in subplots for note in explain_zero_gap(metric, subplot.curves)})
+        places = (((*at, x), results) for at, by_x in self._results.items() for x, results in by_x.items())
+        notes += list_chart_caveats({", ".join(filter(None, at)): results for at, results in places}, metric)
         return [replace(subplot, x=self._x_options, y=y, averaged=averaged, notes=notes) for subplot in subplots]
 
     def _describe_stand_ins(self, metric: str, drawn: set[str]) -> tuple[str, ...]:
         labels: dict[str, set[str]] = {}
-        for by_label in self._runs_by_panel.values():
-            for label, runs in by_label.items():
-                if label in drawn and (data := runs[0].describe_stand_in(metric)):
-                    labels.setdefault(data, set()).add(label)
+        for label, results in self._repeats:
+            if label in drawn and (data := results.groups[label][0].describe_stand_in(metric)):
+                labels.setdefault(data, set()).add(label)
         return tuple(f"{', '.join(sorted(names))}: personal models on {data}" for data, names in labels.items())
 
-    def _compute_mean_curve(self, runs: Sequence[RecordedRun], metric: str) -> ConfidenceBand:
-        results = Results(self.runs, {"": runs}, last=self.config.smooth, any_data=True)
+    def _compute_mean_curve(self, by_x: Mapping[str, Results], label: str, metric: str) -> ConfidenceBand:
+        results = by_x[""]
         if self.config.x != ROUND:
-            placed = results.read_curves(get_metric_for_axis(self.config.x), "", drawn=True)
-            results = replace(results, groups={"": [results.drawn[""][seed] for seed in placed]})
-        band = results.compute_band(metric, "", self.band, MAX_POINTS, smooth=True)
-        return replace(band, rounds=locate_rounds(self.runs, results.drawn[""].values(), [self.config.x], band.rounds))
+            placed = results.read_curves(get_metric_for_axis(self.config.x), label, drawn=True)
+            results = replace(results, groups={label: [results.drawn[label][seed] for seed in placed]})
+        band = results.compute_band(metric, label, self.band, MAX_POINTS, smooth=True)
+        return replace(
+            band, rounds=locate_rounds(self.runs, results.drawn[label].values(), [self.config.x], band.rounds)
+        )
 
-    def _compute_final_values(self, runs: Sequence[RecordedRun], metric: str) -> ConfidenceBand:
+    def _compute_final_values(self, by_x: Mapping[str, Results], label: str, metric: str) -> ConfidenceBand:
         """Return the final values of a table's row as a curve over the setting on the x axis."""
-        ticks, by_value = self._x_options.ticks or {}, self._split_by_x(runs)
+        ticks = self._x_options.ticks or {}
         measure = Measure(self.runs, metric, self.config.smooth)
-        by_seed: dict[int, Any] = {run.seed: np.full(len(ticks), np.nan) for run in runs}
+        by_seed: dict[int, Any] = defaultdict(lambda: np.full(len(ticks), np.nan))
         for index, value in enumerate(ticks.values()):
-            for seed, run in pick_run_per_seed(by_value.get(value, ())).items():
+            for seed, run in by_x[value].drawn.get(label, {}).items() if value in by_x else ():
                 by_seed[seed][index] = measure.read(run).value
         band = compute_confidence_band([(np.arange(len(ticks)), row) for row in by_seed.values()], kind=self.band)
         return replace(band, rounds=np.array([*ticks])[band.rounds.astype(int)])
