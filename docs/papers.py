@@ -19,7 +19,10 @@ from rare_clients import SERIES, TASKS, draw_differences, read_columns, tabulate
 
 from fedsim.analysis.cards.files import JSON_FILE
 from fedsim.analysis.cards.records import RECORDS_FILE, read_records
+from fedsim.analysis.render.figures import render_panels_png
 from fedsim.analysis.render.markdown import escape_markdown
+from fedsim.analysis.results.methods import assign_styles
+from fedsim.analysis.views.chart import AxisOptions, Line, Plot
 from fedsim.study.reproduce import list_builtin_cards, read_card_section
 
 FOLDER = Path(__file__).parent
@@ -110,24 +113,20 @@ def _read_results() -> dict[str, Result]:
 
 def draw_curves(result: Result, files: Sequence[Path], path: Path) -> None:
     """Draw each entry's mean accuracy over the published points."""
-    from matplotlib.figure import Figure
-
     records = {key: record for file in files for key, record in read_records(file).items()}
     used = (records[run["setting"], run["entry"], run["protocol"], run["data"]] for run in result["runs"])
     runs = [run for run in used if run.trial is None and not run.exit_code]
-    figure = Figure(figsize=(6.4, 3.6), layout="constrained")
-    axes = figure.subplots()
-    for index, label in enumerate(entry["label"] for entry in result["comparison"]["strategies"]):
+    names = {"fedavg": "FedAvg", "fedvarp": "FedVARP", "mifa": "MIFA", "scaffold": "SCAFFOLD"}
+    styles, lines = assign_styles(names.values()), []
+    # Some published points coincide, so each entry has its own shape.
+    for (label, name), shape in zip(names.items(), "so^v", strict=True):
         rounds, accuracy = np.mean([run.curves["test_accuracy"] for run in runs if run.entry == label], axis=0)
-        axes.plot(rounds, 100 * accuracy, color=f"C{index}", linewidth=1.2, label=label)
+        lines.append(Line(rounds, 100 * accuracy, name, styles[name]))
         for point in result["published"]:
             if (point["of"], point["metric"]) == (label, "test_accuracy"):
-                # Some published points coincide, so each entry has its own shape.
-                axes.plot(point["at"] or rounds[-1], 100 * point["value"], f"C{index}{'so^v'[index % 4]}", mfc="none")
-    axes.set(xlabel="round", ylabel="test accuracy (%)")
-    axes.grid(alpha=0.3)
-    figure.legend(loc="outside right center", frameon=False)
-    figure.savefig(path, dpi=130)
+                lines.append(Line(point["at"] or rounds[-1], 100 * point["value"], "", styles[name], shape))
+    plot = Plot("fedsim (lines) and the paper (points)", AxisOptions("round"), AxisOptions("test accuracy (%)"), lines)
+    path.write_bytes(render_panels_png("", [plot], width=6.4))
 
 
 def build_pages() -> dict[str, str]:

@@ -8,7 +8,9 @@ from math import nan
 from pathlib import Path
 from typing import Any
 
+from fedsim.analysis.render.figures import render_panels_png
 from fedsim.analysis.results.paired_statistics import Paired
+from fedsim.analysis.views.chart import AxisOptions, Level, Line, Mark, Plot, label_positions
 
 TASKS = {"rare-clients": "CIFAR-10", "rare-clients-fashion": "Fashion-MNIST"}
 SERIES = {"rare-clients-length": "", "rare-clients-availability": ""}
@@ -74,27 +76,16 @@ def tabulate(columns: list[Column]) -> tuple[list[str], list[list[str]]]:
 
 def draw_differences(columns: list[Column], path: Path) -> None:
     """Draw each method's difference to FedAvg with its interval, with a panel for each setting."""
-    from matplotlib.figure import Figure
-
-    rows = -(-len(columns) // 2)
-    figure = Figure(figsize=(9, 0.5 + 3.4 * rows), layout="constrained")
-    lines = {}
-    for panel, column in enumerate(columns):
-        axes = figure.add_subplot(rows, 2, panel + 1)
-        axes.tick_params(labelleft=panel % 2 == 0)
-        for index, (metric, paired) in enumerate(column.metrics.items()):
-            differences = paired.differences.values()
-            lines[METRICS[metric]] = axes.errorbar(
-                [difference.mean for difference in differences],
-                [k + 0.3 * index - 0.15 for k in range(len(differences))],
-                xerr=[difference.half_width for difference in differences],
-                fmt=f"C{index}{'os'[index]}",
-                markersize=4,
-            )
-            axes.set_yticks(range(len(differences)), paired.differences)
-        axes.axvline(0, color="black", linewidth=0.8)
-        axes.set(title=column.title, xlabel="accuracy over FedAvg's (points)")
-        axes.set_ylim(len(column.labels) - 1.5, -0.5)
-        axes.grid(axis="x", alpha=0.3)
-    figure.legend(lines.values(), lines, loc="outside upper center", ncols=2, frameon=False)
-    figure.savefig(path, dpi=130)
+    plots = []
+    for column in columns:
+        labels = [*reversed(column.metrics["test_accuracy"].differences)]
+        marks: list[Mark] = [Level("x", 0)]
+        for style, (metric, paired) in enumerate(column.metrics.items()):
+            for label, difference in paired.differences.items():
+                y = labels.index(label) + 0.17 - 0.34 * style
+                marks.append(Line([difference.low, difference.high], [y, y], style=style))
+                marks.append(Line(difference.mean, y, METRICS[metric], style, "os"[style]))
+        plots.append(
+            Plot(column.title, AxisOptions("accuracy over FedAvg's (points)"), label_positions("", labels), marks)
+        )
+    path.write_bytes(render_panels_png("", plots, columns=2))
