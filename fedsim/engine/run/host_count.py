@@ -7,10 +7,11 @@ from math import ceil
 import numpy as np
 
 from fedsim.backends.grid import NodeGrid, NoticeCallback
+from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 from fedsim.core import CapacityError
 from fedsim.core.aggregation_requests import Vector
 from fedsim.engine.experiment import Experiment
-from fedsim.system.process_resources import read_free_ram
+from fedsim.system.process_resources import count_usable_cores, read_free_ram
 
 MIN_HOST_BYTES, TYPICAL_HOST_BYTES = 50 << 20, 400 << 20
 """The least and the typical memory of a worker process, without its copies of the model."""
@@ -42,6 +43,13 @@ def find_host_limit(experiment: Experiment, requested: int | str | None) -> int:
 def count_hosts_that_fit_ram(experiment: Experiment) -> int:
     """Return how many worker processes fit into half of this machine's free RAM."""
     return read_free_ram() // 2 // (TYPICAL_HOST_BYTES + MODEL_COPIES_PER_HOST * 4 * experiment.trainer.layout.size)
+
+
+def count_cores_of_local_hosts(grid: NodeGrid) -> int:
+    """Return how many of this machine's cores are free for the driver while the hosts wait."""
+    if isinstance(grid, WorkerPoolGrid) and grid.hosts.shares_memory:
+        return min(grid.num_hosts, count_usable_cores())
+    return 1
 
 
 def reject_hosts_beyond_ram(hosts: int) -> None:
