@@ -16,7 +16,7 @@ from matplotlib.collections import LineCollection, PolyCollection
 from matplotlib.colors import ListedColormap, PowerNorm
 from matplotlib.patches import Patch, Rectangle
 from matplotlib.patheffects import withStroke
-from matplotlib.ticker import EngFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
+from matplotlib.ticker import EngFormatter, LogLocator, MaxNLocator, NullLocator
 
 from fedsim.analysis.render.palette import AREA_COLORS, AXIS_COLOR, COLORS, GRID_COLOR, TEXT_COLOR, get_line_style
 from fedsim.analysis.views.chart import (
@@ -42,7 +42,7 @@ _HALO = [withStroke(linewidth=3, foreground="white")]
 
 def draw_chart(axes: Axes, panel: Picture, styles: Mapping[str, int], scale: float = 1.0) -> None:
     """Draw a chart. `styles` are by the curves' labels, and `scale` multiplies line and marker sizes."""
-    letters = max(56, int(11 * axes.bbox.width / axes.figure.dpi))
+    letters = max(50, int(11 * axes.bbox.width / axes.figure.dpi))
     axes.set(title=fill(escape_control_characters(panel.title), letters), axisbelow=True)
     match panel:
         case ForestPlot():
@@ -108,7 +108,7 @@ def _draw_curves(axes: Axes, panel: MetricSubplot, styles: Mapping[str, int], sc
     axes.set(xlabel=panel.x_label, ylabel=panel.unit)
     if get_metric_or_placeholder(panel.metric).is_count and not log_floor:
         axes.yaxis.set_major_locator(MaxNLocator(integer=True))
-    axes.xaxis.set_major_locator(MaxNLocator(integer=panel.x_axis == "round", nbins=7))
+    axes.xaxis.set_major_locator(MaxNLocator(integer=panel.x_axis == "round", nbins=7, steps=[1, 2, 5, 10]))
     if needs_log_x_axis(panel) if panel.x.is_log is None else panel.x.is_log:
         _set_log_scale(axes, "x")
     if panel.x_axis != "round" and get_metric_or_placeholder(panel.x_axis).unit == "bytes":
@@ -142,7 +142,7 @@ def _set_log_y_axis(axes: Axes, panel: MetricSubplot) -> None:
     axes.set_ylim(bottom=low / 1.35)
     if high / low < 100:
         axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
-        axes.yaxis.set_minor_formatter(NullFormatter())
+    axes.yaxis.set_minor_locator(NullLocator())
 
 
 def _draw_forest_plot(axes: Axes, panel: ForestPlot, styles: Mapping[str, int], scale: float) -> None:
@@ -175,7 +175,8 @@ def _draw_tiles(axes: Axes, panel: TileMap) -> None:
             axes.add_artist(square(fill=False, edgecolor=COLORS[4], lw=2.5, clip_on=False, zorder=3))
         ink = "white" if tile.strength > 0.75 else "black"
         axes.text(x, y, tile.text, ha="center", va="center", fontsize=size, color=ink, in_layout=False)
-        axes.text(x + 0.45, y - 0.45, tile.marks, ha="right", va="bottom", fontsize=7, path_effects=_HALO)
+        if tile.marks:
+            axes.text(x + 0.45, y - 0.45, tile.marks, ha="right", va="bottom", fontsize=7, path_effects=_HALO)
     for place, name in panel.names.items():
         axes.text(*place, name, ha="center", va="center", fontsize=8.5, fontweight="bold", path_effects=_HALO)
     axes.tick_params(length=0)

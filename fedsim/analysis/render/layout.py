@@ -50,6 +50,8 @@ STYLE: dict[Any, Any] = {
     "axes.titleweight": "bold",
     "axes.titlelocation": "left",
     "axes.titlepad": 9,
+    # With a fixed place for the title, Matplotlib does not measure the axes again in every pass.
+    "axes.titley": 1.0,
     "axes.edgecolor": AXIS_COLOR,
     "axes.labelcolor": TEXT_COLOR,
     "axes.spines.top": False,
@@ -101,7 +103,12 @@ def save_figure(figure: Figure, kind: str, title: str = "", style: dict[Any, Any
     """Return a figure's file. It has no date, so the same input gives the same bytes."""
     file, date = io.BytesIO(), {"pdf": {"CreationDate": None}, "svg": {"Date": None}}.get(kind, {})
     with rc_context(style):
+        # `savefig` would draw the whole figure twice, the first time only to lay it out.
+        if engine := figure.get_layout_engine():
+            engine.execute(figure)
+        figure.set_layout_engine(None)
         figure.savefig(file, format=kind, dpi=DPI, metadata={**date, "Title": escape_control_characters(title)})
+        figure.set_layout_engine(engine)
     return file.getvalue()
 
 
@@ -145,7 +152,7 @@ def _draw_grid(
     above, below = 0.2 * zoom * len(heading.splitlines()), 0.12 * zoom * len(caption.splitlines())
     legend = zoom * (0.12 * ceil(len(styles) / legend_columns) + 0.06) * bool(styles)
     height = row_height * rows + legend + above + below
-    figure = NotebookFigure((width, height))
+    figure = NotebookFigure((width, height), DPI)
     FigureCanvasAgg(figure)
     area = (0, below / height, 1, row_height * rows / height)
     figure.set_layout_engine("constrained", w_pad=0.03 * zoom**3, h_pad=0.04 * zoom**3, rect=area)
@@ -189,7 +196,7 @@ def _label_for_paper(axes: Axes, panel: Chart, left: Chart | None, inches: float
     label = panel.y.label if panel.y.label is not None else f"{name} ({panel.unit})" if panel.unit else name
     axes.set(title=fill(panel.setting, int(inches / CHARACTER_WIDTH)), ylabel=fill(label, LABEL_WRAP_LENGTH))
     if inches < COLUMN_WIDTH and isinstance(locator := axes.xaxis.get_major_locator(), MaxNLocator):
-        locator.set_params(nbins=4, steps=[1, 2, 5, 10])
+        locator.set_params(nbins=4)
     if panel.setting and isinstance(left, MetricSubplot) and left.metric == panel.metric:
         axes.set_ylabel("")
         axes.tick_params(which="both", labelleft=left.dataset != panel.dataset)
