@@ -8,6 +8,7 @@ result is missing for any reason, the node trains that lane itself, and thus als
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, TypeVar
@@ -55,7 +56,7 @@ class _Request:
     node: Node
     content: Any
     started: PreparedTrainingTask | None
-    trained: TrainedLanes = field(default_factory=dict)
+    trained: TrainedLanes
     lanes_to_add: int = 0
 
 
@@ -79,6 +80,8 @@ class LaneExchange:
         self._pieces: dict[int, tuple[_Lane, slice]] = {}
         self._own_orders: dict[int, PieceOrder | None] = {}
         self._results: dict[int, LaneResult | None] = {}
+        # A node's requests hold different clients, and a lane's key has its clients.
+        self._trained_by_node: dict[int, TrainedLanes] = defaultdict(dict)
         self.offers: list[Offer] = []
         """The pieces, by their number."""
         for position, (index, content) in enumerate(calls):
@@ -92,7 +95,7 @@ class LaneExchange:
             from fedsim.backends.flower_records import decode_node_command
 
             started, trainings = None, node.list_trainings_of_command(*decode_node_command(content), self._published)
-        request = self._requests[position] = _Request(node, content, started)
+        request = self._requests[position] = _Request(node, content, started, self._trained_by_node[node.index])
         lanes = [(training, clients) for training in trainings for clients in training.list_lanes()]
         for number, (training, clients) in enumerate(lanes):
             step = 1 if _trains_clients_separately(node.trainer) else len(clients)
@@ -153,14 +156,10 @@ class LaneExchange:
     def finish(self, positions: Sequence[int]) -> HostAnswers:
         """Answer these requests. Their nodes train the lanes that have no result."""
         requests = [self._requests.pop(position) for position in positions]
-        # The nodes of different requests hold different clients, and a lane's key has its clients.
-        trained: TrainedLanes = {}
         for request in requests:
-            trained |= request.trained
-            request.trained.clear()
-            request.node.trained_lanes = trained
+            request.node.trained_lanes = request.trained
             if request.started is not None:
-                request.started.delivery.trained_lanes = trained
+                request.started.delivery.trained_lanes = request.trained
         try:
             if tasks := [request.started for request in requests if request.started is not None]:
                 return self._host.finish_tasks(tasks), {}

@@ -21,12 +21,12 @@ def build_strict_worker_class():
         def finish_tasks(started):
             replies = Host.finish_tasks(host, started)
             raised = any(failure.kind in ("raised", "timeout") for reply in replies for failure in reply.failures)
-            assert raised or not started[0].node.trained_lanes
+            assert raised or not any(task.node.trained_lanes for task in started)
             return replies
 
         def run_commands(calls, published):
             answers = Host.run_commands(host, calls, published)
-            assert not host.nodes[calls[0][0]].trained_lanes
+            assert not any(host.nodes[node].trained_lanes for node, _ in calls)
             return answers
 
         host.finish_tasks, host.run_commands = finish_tasks, run_commands

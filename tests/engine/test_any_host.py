@@ -56,6 +56,7 @@ CASES = {
     "fedavg": {},
     "scaffold": SCAFFOLD | {"memory": {"dtype": "int8"}, "uplink": {"codec": "sign"}},
     "fedstale in lanes": {"strategy": {"name": "fedstale"}, "client": SCENARIO["client"] | {"lane": 2}},
+    "a node in several waves": {"rounds": 2, "model": {"name": "mlp", "hidden": [8000]}},
     "all memories": {"strategy": {"name": "mifa"}},
     "rows": {"strategy": {"name": "median"}},
     "full gradients": {"strategy": {"name": "fedavg", "correction": {"name": "mime-lite"}}},
@@ -88,7 +89,10 @@ def list_failures(run):
 
 
 @pytest.mark.usefixtures("quick_hosts")
-@pytest.mark.parametrize("case", full_except(CASES, "scaffold", "step hooks", "churn", "buffered", "a client raises"))
+@pytest.mark.parametrize(
+    "case",
+    full_except(CASES, "a node in several waves", "scaffold", "step hooks", "churn", "buffered", "a client raises"),
+)
 def test_scattered_clients_equal_serial(case):
     scenario = SCENARIO | CASES[case]
     serial = run_serially(scenario)
