@@ -22,7 +22,11 @@ from weakref import WeakValueDictionary
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.core.idle_cores import map_on_idle_cores
+
 ALIGNMENT = 64  # bytes; a cache line, and wide enough for any vector instruction
+COPIED_BYTES = 1 << 20
+"""How much of an array a thread copies at a time."""
 # The system reuses file descriptors, so a segment also needs a serial number.
 _segment_ids = count()
 
@@ -80,7 +84,7 @@ class SharedMemory:
         for array, offset in zip(arrays, found, strict=True):
             start = _get_address(free) - _get_address(memory) if offset is None else offset
             if offset is None:
-                np.copyto(free[: array.nbytes].view(array.dtype).reshape(array.shape), array)
+                _copy(np.ravel(array).view(np.uint8), free[: array.nbytes])
                 free = free[_align(array.nbytes) :]
             locations.append(SharedArrayRef(*segment, start, array.dtype.str, array.shape))
         return locations
@@ -103,6 +107,11 @@ class SharedMemory:
             self._memory = mmap.mmap(self._file, 0)
             self._segment_id = next(_segment_ids)
         return self._memory
+
+
+def _copy(source: npt.NDArray[np.uint8], target: npt.NDArray[np.uint8]) -> None:
+    blocks = [slice(first, first + COPIED_BYTES) for first in range(0, len(source), COPIED_BYTES)]
+    map_on_idle_cores(lambda block: np.copyto(target[block], source[block]), blocks)
 
 
 def _align(size: int) -> int:

@@ -8,6 +8,8 @@ from typing import Any, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.core.idle_cores import map_on_idle_cores
+
 T = TypeVar("T")
 Array = npt.NDArray[Any]
 
@@ -16,9 +18,9 @@ _RUN = 8192
 BLOCK = 8 * _RUN
 
 
-def map_blocks(function: Callable[[slice], T], size: int) -> list[T]:
-    """Call a function with each block of `size` columns. The calls must not depend on each other."""
-    return [function(slice(first, first + BLOCK)) for first in range(0, size, BLOCK)]
+def map_blocks(function: Callable[[slice], T], size: int, vectors: int = 1) -> list[T]:
+    """Call a function with each block of `size` columns of some vectors. The calls may run in parallel."""
+    return map_on_idle_cores(function, [slice(first, first + BLOCK) for first in range(0, size, BLOCK)], vectors)
 
 
 def add_vectors(terms: Sequence[Array], out: Array) -> Array:
@@ -29,7 +31,7 @@ def add_vectors(terms: Sequence[Array], out: Array) -> Array:
         for term in terms[1:]:
             total += term[columns]
 
-    map_blocks(add, len(out))
+    map_blocks(add, len(out), len(terms))
     return out
 
 

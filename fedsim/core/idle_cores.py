@@ -15,7 +15,8 @@ T = TypeVar("T")
 
 MAX_THREADS = 4
 """The threads compete for the memory's bandwidth and for the interpreter's lock."""
-MIN_BLOCKS_PER_THREAD = 8
+MIN_BLOCKS_PER_THREAD = 6
+"""Waking a thread pays off if it reads so many blocks of about half a megabyte."""
 _lent: ContextVar[tuple[int, ThreadPoolExecutor | None]] = ContextVar("lent", default=(1, None))
 
 
@@ -30,10 +31,10 @@ def using_idle_cores(cores: int) -> Iterator[None]:
             _lent.reset(token)
 
 
-def map_on_idle_cores(function: Callable[[slice], T], blocks: Sequence[slice]) -> list[T]:
-    """Return the function's result for each block, in order."""
+def map_on_idle_cores(function: Callable[[slice], T], blocks: Sequence[slice], vectors: int = 1) -> list[T]:
+    """Return the function's result for each block, in order. It reads that block of so many `vectors`."""
     cores, helpers = _lent.get()
-    threads = min(cores, len(blocks) // MIN_BLOCKS_PER_THREAD)
+    threads = min(cores, len(blocks), vectors * len(blocks) // MIN_BLOCKS_PER_THREAD)
     if helpers is None or threads < 2:
         return list(map(function, blocks))
     errors = np.geterr()
