@@ -8,7 +8,7 @@ from __future__ import annotations
 import pickle
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from time import perf_counter
 from typing import Any, ClassVar
 
@@ -22,6 +22,7 @@ from fedsim.clients import gpu
 from fedsim.core import ClientData, Task
 from fedsim.core.errors import HostLostError
 from fedsim.core.sum_memory import allocating_sums
+from fedsim.core.vector_pool import VectorPool
 
 RETAINED_PHASES = 2
 """The number of phases whose publications stay in shared memory. Other hosts may still read the previous phase."""
@@ -42,6 +43,7 @@ class Worker:
         self.reader = SharedMemoryReader()
         self._published: deque[SharedMemoryPacker] = deque()
         self._replies, self._orders, self._results = (SharedMemoryPacker() for _ in range(3))
+        self._private_sums = VectorPool()
         self._exchange: LaneExchange | None = None
         self.host = self.host_type(plan, data, nodes)
 
@@ -124,8 +126,8 @@ class Worker:
         self._exchange = None
 
     def _summing_in_place(self) -> AbstractContextManager[None]:
-        """Let the nodes build their sums where the driver reads them."""
-        return allocating_sums(self._replies.allocate_sum) if self.shares_memory else nullcontext()
+        """Let the nodes build their sums in reused memory, if possible where the driver reads them."""
+        return allocating_sums(self._replies.allocate_sum if self.shares_memory else self._private_sums.take)
 
     def _pack_for_hosts(
         self, values: Sequence[Any], packer: SharedMemoryPacker, shares_memory: bool
