@@ -67,6 +67,21 @@ def test_auto_uses_processes_only_for_long_runs(monkeypatch: pytest.MonkeyPatch)
     assert choice(**much)[1].startswith("serial: there is only one core")
 
 
+@pytest.mark.parametrize(("nodes", "expected"), [(4, "processes"), (1, "serial")])
+def test_auto_counts_the_sums_of_a_large_model_whose_steps_are_cheap(nodes, expected, monkeypatch):
+    monkeypatch.setattr(auto_engine, "count_usable_cores", lambda: 2)
+    kind, _ = choice(
+        rounds=300,
+        data={"dataset": "digits", "clients": 20},
+        model={"name": "mlp", "hidden": [1000, 1000]},
+        client={"local_steps": 1, "batch_size": 1},
+        participation={"kind": "uniform", "size": 10},
+        strategy={"name": "fedvarp"},
+        engine={"kind": "auto", "nodes": nodes},
+    )
+    assert kind == expected
+
+
 def test_auto_respects_address_and_host_limit() -> None:
     assert choice(engine={"kind": "auto", "address": "head:6379", "hosts": "auto"})[0] == "ray"
     assert choice(engine={"kind": "auto", "hosts": 1})[1].startswith("serial: there is only one host")

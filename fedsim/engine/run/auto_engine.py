@@ -36,6 +36,10 @@ NATIVE_FLOPS = 4e10
 """The same for the native kernel."""
 PRETRAINED_START_S, PRETRAINED_FLOPS = 15.0, 5e10
 """The start-up time and speed for a pretrained model, whose hosts import transformers and whose matrices are large."""
+MEMORY_BYTES_PER_S = 5e9
+"""About how fast one core reads or writes vectors outside its cache."""
+CLIENT_BYTES, STORED_VECTOR_BYTES, REPLY_BYTES = 16, 16, 8
+"""The memory traffic per parameter: for a client's update, for each vector that it stores, and for passing on a sum."""
 
 
 def choose_engine(
@@ -69,12 +73,27 @@ def choose_engine(
     training_s = estimate_training_seconds(experiment)
     startup_s = PRETRAINED_START_S if isinstance(experiment.scenario.model, HuggingFace) else HOST_STARTUP_S
     saved_s = training_s * (1 - 1 / hosts) - startup_s - ROUND_OVERHEAD_S * experiment.scenario.rounds
+    updates_s, replies_s = _estimate_memory_seconds(experiment)
+    # Only the hosts of nodes handle updates.
+    homes = min(hosts, nodes)
+    saved_s += updates_s - (updates_s + replies_s) / homes
+    training_s += updates_s
     estimate = (
         f"about {training_s:.0f} s of training on one core" if training_s >= 1 else "less than a second of training"
     )
     if saved_s > 0:
         return processes, f"processes x {hosts}: {estimate}; use {{kind: serial}} for one process"
     return serial, f"serial: {estimate}; use {{kind: processes}} for {hosts} worker processes"
+
+
+def _estimate_memory_seconds(experiment: Experiment) -> tuple[float, float]:
+    """Return a run's seconds on one core for handling updates, and for the messages that only processes need."""
+    clients = float(estimate_participation(experiment).sum())
+    stored = len(experiment.client_stored_vector_names)
+    # A stored vector usually adds a sum. Copying the model costs as much as one more.
+    sums = min(experiment.num_nodes, clients) * (1 + stored) + 1
+    byte_s = experiment.scenario.rounds * experiment.trainer.layout.size / MEMORY_BYTES_PER_S
+    return clients * (CLIENT_BYTES + stored * STORED_VECTOR_BYTES) * byte_s, sums * REPLY_BYTES * byte_s
 
 
 def estimate_training_seconds(experiment: Experiment) -> float:
