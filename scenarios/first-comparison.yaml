@@ -10,9 +10,9 @@ participation:  # A client's labels decide how often it is available.
 compare:
   - fedavg
   - fedvarp
-  - {name: fedstale, probabilities: estimated}
+  - {name: fedstale, probabilities: estimated, label: FedStale}
   - fedau
-  - {name: gossip, preset: churn, evaluate_nodes: 10}
+  - {name: gossip, preset: churn, evaluate_nodes: 10, label: Gossip}
 tune: {budget: 12}  # Each method gets 12 runs to find its learning rates.
 seeds: 10
 engine: {nodes: 1}  # Runs this small are faster without splitting their clients.

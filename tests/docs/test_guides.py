@@ -101,13 +101,10 @@ def test_troubleshooting_examples_give_their_exit_codes(
 
 @pytest.mark.slow
 @pytest.mark.full
-def test_readme_comparison_gives_its_table_and_takes_its_method(quick_studies):
-    (scenario,), (table,), (method,) = (read_code_blocks(ROOT / "README.md", kind) for kind in ("yaml", "text", "py"))
+def test_readme_comparison_is_the_shipped_one_and_takes_its_method(quick_studies):
+    (scenario,), (method,) = (read_code_blocks(ROOT / "README.md", kind) for kind in ("yaml", "py"))
     path = ROOT / "scenarios" / "first-comparison.yaml"
     assert path.read_text().endswith(scenario)
-    shown = [float(mean) for mean in re.findall(r"([\d.]+) ±", table)]
-    # Another processor may classify a few test examples differently.
-    assert fedsim.compare(path, parallel=1).table.test_accuracy.tolist() == pytest.approx(shown, abs=0.002)
     Path("sam.py").write_text(method)
     Path("s.yaml").write_text(scenario.replace("lr: 0.2", "lr: 0.2, hooks: [./sam.py:Sam]"))
     plain, sam = (

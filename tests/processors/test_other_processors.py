@@ -1,4 +1,4 @@
-"""Repeat the tests of bits and of stored runs with the code that other processors run.
+"""Repeat the tests of bits, of stored runs and of the README's claims with the code that other processors run.
 
 MKL and PyTorch choose their code when they load, so each repetition is a pytest process of its own.
 """
@@ -36,6 +36,8 @@ ALL = [
     "-m",
     "not (ray or needs or gpu or faults)",
 ]
+README = ["tests/processors/test_first_comparison.py", "-m", "full"]
+LONG = [pytest.mark.full, pytest.mark.timeout(3600)]
 
 
 def pretend_other_vendor(folder):
@@ -65,7 +67,11 @@ sys.exit(pytest.main(["-q", "-n0", "-p", "no:cacheprovider", "--tb=short", *sys.
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "selection",
-    [pytest.param(QUICK, id="quick"), pytest.param(ALL, id="all", marks=[pytest.mark.full, pytest.mark.timeout(3600)])],
+    [
+        pytest.param(QUICK, id="quick"),
+        pytest.param(ALL, id="all", marks=LONG),
+        pytest.param(README, id="readme", marks=LONG),
+    ],
 )
 @pytest.mark.parametrize("pretend", [pretend_other_vendor, turn_vectors_off])
 def test_bits_and_stored_runs_hold(pretend, selection, tmp_path):

@@ -1,0 +1,31 @@
+"""What the README says about its first comparison. `test_other_processors.py` repeats it, since the digits may vary."""
+
+from pathlib import Path
+
+import pytest
+
+import fedsim
+
+SCENARIO = Path(__file__).parents[2] / "scenarios" / "first-comparison.yaml"
+
+
+@pytest.mark.slow
+@pytest.mark.full
+@pytest.mark.timeout(1800)
+def test_the_claims_of_the_readme_hold(tmp_path, quick_studies):
+    study = fedsim.compare(SCENARIO, out=tmp_path / "study")
+    fedavg, fedvarp, fedstale, fedau, gossip = study.table.itertuples()
+    assert study.table.test_accuracy_seeds.tolist() == [10] * 5
+
+    for storing in (fedvarp, fedstale):
+        assert 0.35 < storing.sampling_variance / fedavg.sampling_variance < 0.65
+    assert fedau.sampling_variance > 2 * fedavg.sampling_variance
+    assert gossip.sampling_variance_seeds == 0
+
+    assert fedstale.test_accuracy_difference_low > 0
+    for tied in (fedvarp, fedau, gossip):
+        assert tied.test_accuracy_difference_low < 0 < tied.test_accuracy_difference_high
+    assert 0.06 < gossip.test_accuracy - gossip.node_accuracy_mean < 0.1
+
+    for method in (fedavg, fedvarp, fedstale, fedau):
+        assert study.tuning.choices[method.Index] == {"client.lr": 0.2, "strategy.server_lr": 1}
