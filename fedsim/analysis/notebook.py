@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from matplotlib.figure import Figure
 
 from fedsim.analysis.render.html import render_html
 from fedsim.analysis.render.layout import draw_screen_figure
-from fedsim.analysis.results.confidence_bands import compute_confidence_band
-from fedsim.analysis.views.chart import Chart, MetricSubplot
+from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.results.run_sources import describe_run
+from fedsim.analysis.views.chart import name_methods
+from fedsim.analysis.views.comparison import plot_metric
 from fedsim.analysis.views.table import Table
 from fedsim.metrics.declarations import read_declaration, select_metrics
-from fedsim.metrics.registry import MAIN_METRICS, format_unit, get_display_name, get_metric_bounds
+from fedsim.metrics.registry import MAIN_METRICS, format_unit, get_display_name
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
 
 if TYPE_CHECKING:
@@ -23,21 +26,14 @@ if TYPE_CHECKING:
 
 def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
     """Return a matplotlib figure of one run's test metrics and training loss over the rounds."""
-    reported = set(rounds["metric"])
-    define = partial(read_declaration, summaries=[summary])
-    named = select_metrics(summary.get("final", {}), "table", define)
-    panels: list[Chart] = []
-    for metric in dict.fromkeys([*MAIN_METRICS, *named, "train_loss"]):
-        if metric not in reported or not is_measured(metric, summary):
-            continue
-        rows = rounds[rounds["metric"] == metric].sort_values("round")
-        curve = compute_confidence_band([(rows["round"].to_numpy(), rows["value"].to_numpy())]).clip_to_range(
-            *get_metric_bounds(metric)
-        )
-        if len(curve.rounds):
-            curves = {str(summary.get("strategy", "")): curve}
-            panels.append(MetricSubplot(get_display_name(metric, define(metric)), curves, metric))
-    return draw_screen_figure(str(summary.get("name", "")), panels)
+    runs = RunSet(None, [describe_run(Path(summary.get("folder", "")), dict(summary))])
+    for metric, rows in rounds.groupby("metric"):
+        runs.add_curves({(summary["run"], str(metric)): (rows["round"].to_numpy(), rows["value"].to_numpy())})
+    results = Results(runs, {"": runs.runs}, any_data=True)
+    metrics = [*MAIN_METRICS, *select_metrics(summary.get("final", {}), "table", runs.define), "train_loss"]
+    bands = {name: results.compute_bands(name, "none", len(rounds)) for name in metrics if is_measured(name, summary)}
+    panels = [plot_metric(results, name, curves) for name, curves in bands.items() if curves]
+    return draw_screen_figure(str(summary.get("name", "")), name_methods(panels, results.methods))
 
 
 def render_run_html(run: str, folder: str, summary: Mapping[str, Any]) -> str:
