@@ -211,7 +211,7 @@ class GridSearchResults:
         direction = describe_if_higher_or_lower_is_better(self.metric)
         title = f"tuning: {self.selection_metric_text} ({end}{direction}; seeds {seeds})"
         title += "".join(f"; {label} by {get_display_name(metric)}" for label, metric in self.metrics.items())
-        return Table(title, ("", *keys, MEAN_HEADING, ""), tuple(rows))
+        return Table(title, ("", *keys, MEAN_HEADING, ""), tuple(rows), prose=1)
 
     @property
     def frame(self) -> pd.DataFrame:

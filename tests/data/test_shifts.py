@@ -235,7 +235,7 @@ def test_fedsim_data_shows_the_shifts(tmp_path, capsys):
     noise = {"kind": "label_noise", "share": 0.5, "rate": 1, "mode": "pair", "of": {"kind": "feature_noise"}}
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(scenario({"kind": "domains", "held_out": ["art"], "of": noise})))
     show_data("s.yaml")
-    lines = {line[:22].strip(): line[22:].split() for line in capsys.readouterr().out.splitlines()}
+    lines = {line.partition("  ")[0]: line.partition("  ")[2].split() for line in capsys.readouterr().out.splitlines()}
     assert lines["share of wrong labels"][0:4:3] == ["0.00", "1.00"]
     assert lines["feature noise"][0:4:3] == ["0.000", "0.100"]
     assert lines["art"][:3] == ["0", "0", "120"]

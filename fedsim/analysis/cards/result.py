@@ -199,7 +199,7 @@ class PaperReproductionResult:
         rows += [("form", "quick" if self.quick else "full"), *(("changed", text) for text in self.overrides)]
         rows += [("seeds", ", ".join(map(str, self.comparison.seeds)))]
         rows += [("hours", f"{self.hours:.2g} on {self.cores} cores ({expected:g} expected on two)")]
-        return Table(self.card.title, ("", ""), tuple(rows))
+        return Table(self.card.title, ("", ""), tuple(rows), prose=1)
 
     @property
     def tables(self) -> list[Table]:

@@ -156,7 +156,7 @@ def build_client_tables(results: Results) -> Iterator[Table]:
         guarantees = {tuple(describe_guarantee(run["privacy"]).items()): None for run in runs if "privacy" in run}
         rows += [(method, name, text) for guarantee in guarantees for name, text in guarantee]
     if rows:
-        yield Table("What epsilon means", ("", "", ""), tuple(rows))
+        yield Table("What epsilon means", ("", "", ""), tuple(rows), prose=2)
     for name, methods in _collect_tenths(summaries).items():
         means = ((method, *(f"{mean:.3g}" for mean in np.mean(seeds, axis=0))) for method, seeds in methods.items())
         title = f"{get_metric_or_placeholder(name).display_name} (1 takes part least)"

@@ -168,7 +168,7 @@ def build_failed_or_empty_runs_table(comparison: ComparisonStatistics) -> Table 
     missing_note = "missing from the results database, so probes and round 0 are unavailable; rerun it with --overwrite"
     rows += [(entry.label, str(entry.seed), missing_note) for entry in comparison.runs_missing_from_database]
     named = tuple((comparison._results.titles[label], *cells) for label, *cells in rows)
-    return Table("Runs with problems", ("", "seed", ""), named) if rows else None
+    return Table("Runs with problems", ("", "seed", ""), named, prose=1) if rows else None
 
 
 def build_paper_table(comparison: ComparisonStatistics) -> Table:

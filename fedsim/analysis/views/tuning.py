@@ -29,7 +29,8 @@ def build_choices_table(settings: Settings) -> Table | None:
     prepared = list_preparations(settings)
     criteria = dict.fromkeys(one.chosen_by for one in prepared.values() if one.trials)
     rows = tuple((name, *_format_cells(one)) for name, one in prepared.items())
-    return Table(f"Tuned by {'; '.join(criteria)}", ("", "runs", "chosen", "verdict"), rows) if criteria else None
+    header = ("", "runs", "chosen", "verdict")
+    return Table(f"Tuned by {'; '.join(criteria)}", header, rows, prose=2) if criteria else None
 
 
 def _format_cells(one: Preparation) -> tuple[str, str, str]:
