@@ -117,7 +117,7 @@ def _format_row(row: str, turns: list[list[Figures]]) -> list[str]:
 
 
 def main() -> None:
-    """Print the table, and fail if two engines or releases gave different models."""
+    """Print the table, and fail if two engines or releases gave different models or metrics."""
     parser = argparse.ArgumentParser(description=round_cost.__doc__, formatter_class=argparse.RawTextHelpFormatter)
     words = sorted({word for row in ROWS for word in (row, *row.split(":"))})
     parser.add_argument("--rows", nargs="+", choices=words, metavar="ROW", help="default: all; `study` needs --other")
@@ -146,7 +146,7 @@ def main() -> None:
     one, two = (measure_bandwidth(threads) / 1e9 for threads in (1, 2))
     publish("Cost of a round", f"{text}\n\nMemory moves {one:.0f} GB/s on one core, {two:.0f} on two.", options.save)
     if differing := [name for name, bits in models.items() if len(bits) > 1]:
-        sys.exit(f"the final models differ in the rows of {', '.join(differing)}")
+        sys.exit(f"the models or metrics differ in the rows of {', '.join(differing)}")
 
 
 if __name__ == "__main__":

@@ -20,11 +20,14 @@ import psutil
 
 import fedsim
 
+COMPARED = ("train_loss", "params_norm", "update_norm", "update_variance", "sampling_variance")
+
 
 def measure(scenario: dict[str, Any], warm_up: int, timed: int) -> None:
     """Print the seconds of a round, its CPU seconds in all processes, and the peak bytes in the remaining rounds."""
     ends: dict[int, float] = {}
     cpu: list[float] = []
+    values: list[float] = []
     samples: list[int] = []
     finished = threading.Event()
     root = psutil.Process()
@@ -39,6 +42,7 @@ def measure(scenario: dict[str, Any], warm_up: int, timed: int) -> None:
 
     def note(round: int, metrics: Mapping[str, Any]) -> None:
         ends[round] = time.perf_counter()
+        values.extend(metrics[name] for name in COMPARED if round)
         if round in (warm_up, warm_up + timed):
             cpu.append(sum(sum(process.cpu_times()[:2]) for process in [root, *root.children(recursive=True)]))
         if round == warm_up + timed:
@@ -54,7 +58,7 @@ def measure(scenario: dict[str, Any], warm_up: int, timed: int) -> None:
     stride = max(1, timed // 5)
     seconds = np.median(np.diff([ends[round] for round in range(warm_up, warm_up + timed + 1, stride)])) / stride
     figures = {"s": seconds, "cpu_s": (cpu[1] - cpu[0]) / timed, "peak": max(samples)}
-    print(json.dumps(figures | {"bits": run.summary["params_sha256"]}), flush=True)
+    print(json.dumps(figures | {"bits": f"{run.summary['params_sha256']} {values}"}), flush=True)
 
 
 if __name__ == "__main__":
