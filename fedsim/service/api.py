@@ -19,12 +19,14 @@ from fedsim.analysis.results.run_grouping import find_distinguishing_settings
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.vectors import ClientGraph, read_client_graph
 from fedsim.analysis.views.clients import build_client_score_plot_data
+from fedsim.analysis.views.dashboard import Drawing
 from fedsim.core import ScenarioError
 from fedsim.metrics.csv_escaping import escape_spreadsheet_formula
 from fedsim.metrics.event_json import to_json_types
-from fedsim.service import dashboard_live_updates, run_comparison, run_groups
+from fedsim.service import dashboard_live_updates, pages, run_comparison, run_groups
 from fedsim.service.errors import API_ERRORS, FORBIDDEN_ERROR, NOT_FOUND_ERROR, declare_error_responses_as_json
 from fedsim.service.run_event_schemas import EventBatch
+from fedsim.service.run_groups import MAX_COMPARED_RUNS
 from fedsim.service.run_index import RunIndex
 from fedsim.store import queries
 from fedsim.store.database import Store
@@ -32,11 +34,14 @@ from fedsim.store.run_ownership import RunOwnershipError
 from fedsim.store.search import RunFilter
 
 MAX_STREAMS = 100
-MAX_COMPARED_RUNS = 200
 
 Points = Annotated[int, Query(ge=4, le=2_000, description="Maximum number of points per curve")]
 Name = Annotated[str, StringConstraints(max_length=300, pattern=r"^[^\x00]*$")]
 Condition = Annotated[str, StringConstraints(max_length=1_000, pattern=run_groups.CONDITION)]
+Band = Annotated[
+    Literal["ci", "sd", "range", "none", "auto"],
+    Query(description="The band over seeds; auto is range below four seeds, else ci"),
+]
 RoundNumber = Annotated[int, Query(ge=0, le=10**9)]
 
 
@@ -81,6 +86,7 @@ def build_routes(state: ServiceState) -> APIRouter:
     router = APIRouter(prefix="/api", responses=API_ERRORS)
     _add_multi_run_routes(router, state)
     _add_group_routes(router, state)
+    _add_page_routes(router, state)
     _add_single_run_routes(router, state)
     _add_client_statistics_routes(router, state)
     _add_live_update_routes(router, state)
@@ -152,10 +158,7 @@ def _add_multi_run_routes(router: APIRouter, state: ServiceState) -> None:
             Query(description="The x axis: rounds, simulated time, client updates, bytes or training time"),
         ] = "round",
         points: Points = 400,
-        band: Annotated[
-            Literal["ci", "sd", "range", "none", "auto"],
-            Query(description="The band over seeds; auto is range below four seeds, else ci"),
-        ] = "ci",
+        band: Band = "ci",
     ) -> Response:
         """Compare runs: a downsampled curve per run, a mean and band per group of seeds, and a table.
 
@@ -210,8 +213,7 @@ def _add_multi_run_routes(router: APIRouter, state: ServiceState) -> None:
 def _add_group_routes(router: APIRouter, state: ServiceState) -> None:
     index = RunIndex(state.store)
 
-    @router.get("/groups")
-    def groups(
+    def read_list(
         text: Annotated[Name, Query(description="Search text, as for /api/runs")] = "",
         status: Name = "",
         tag: Name = "",
@@ -227,10 +229,25 @@ def _add_group_routes(router: APIRouter, state: ServiceState) -> None:
         sort: Annotated[Name, Query(description="A key or metric:NAME, after a minus for descending order")] = "",
         limit: Annotated[int, Query(ge=1, le=500)] = 50,
         offset: Annotated[int, Query(ge=0, le=10**9)] = 0,
-    ) -> Response:
+    ) -> run_groups.RunList:
+        search = RunFilter(text, status=status, tag=tag or None)
+        return run_groups.RunList(index, run_groups.ListView(search, where, by, column, sort, offset, limit))
+
+    @router.get("/groups")
+    def groups(rows: Annotated[run_groups.RunList, Depends(read_list)]) -> Response:
         """List groups of runs, with the mean and the standard deviation of the runs' last values."""
-        view = run_groups.ListView(RunFilter(text, status=status, tag=tag or None), where, by, column, sort)
-        return JSONResponse(run_groups.RunList(index, view).to_json(offset, limit))
+        return JSONResponse(rows.to_json())
+
+    @router.get("/groups/charts")
+    def group_charts(
+        rows: Annotated[run_groups.RunList, Depends(read_list)],
+        pick: Annotated[tuple[Name, ...], Query(max_length=500, description="A run of each group to draw")] = (),
+        y: Name = "",
+        variance: Name = "",
+        clients: Name = "",
+    ) -> Response:
+        """Return the list's charts: of the metrics `y` and `variance`, and of who took part in the run `clients`."""
+        return JSONResponse(rows.draw(pick, y, variance, clients, Drawing()))
 
     @router.get("/groups/curves")
     def group_curves(
@@ -247,6 +264,29 @@ def _add_group_routes(router: APIRouter, state: ServiceState) -> None:
     ) -> dict[str, int]:
         """Return the number of each run's color and dash pattern, which its method has on every page."""
         return run_groups.choose_run_styles(RunSet(state.store, state.store.runs(run)))
+
+
+def _add_page_routes(router: APIRouter, state: ServiceState) -> None:
+    @router.get("/charts", responses=NOT_FOUND_ERROR)
+    def compared_charts(
+        run: Annotated[list[Name], Query(min_length=1, max_length=MAX_COMPARED_RUNS)],
+        metric: Annotated[tuple[Name, ...], Query(max_length=100)] = (),
+        x: run_comparison.Axis = "round",
+        band: Band = "auto",
+        seeds: Literal["averaged", "apart"] = "averaged",
+    ) -> Response:
+        """Return the charts that compare runs. Unknown runs are left out, unless all are unknown."""
+        if not state.store.runs(run):
+            state.read_run(run[0])
+        return JSONResponse(
+            pages.build_compare_page(state.store, run, metric, Drawing(x, band), is_apart=seeds == "apart")
+        )
+
+    @router.get("/runs/{run}/charts", responses=NOT_FOUND_ERROR)
+    def run_charts(run: str, x: run_comparison.Axis = "round") -> Response:
+        """Return the charts of a run's page, and its latest numbers."""
+        state.read_run(run)
+        return JSONResponse(pages.build_run_page(state.store, run, Drawing(x)))
 
 
 def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-import json
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
@@ -14,7 +13,6 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from fedsim.analysis.render.palette import build_style_sheet
-from fedsim.metrics import METRICS
 
 MEDIA_TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 DASHBOARD_FILES = (
@@ -60,14 +58,8 @@ class DashboardStaticFile:
         return Response(self.content, media_type=kind, headers=headers)
 
 
-def _export_metric_titles() -> bytes:
-    titles = {name: metric.display_name for name, metric in METRICS.items()}
-    return f"export const TITLES = {json.dumps(titles)};\n".encode()
-
-
 _READERS: dict[str, Callable[[], bytes]] = {
     **{name: (files("fedsim.service") / "static" / name).read_bytes for name in DASHBOARD_FILES},
-    "words.js": _export_metric_titles,
     "look.css": lambda: build_style_sheet().encode(),
     "plotly.min.js": lambda: (files("plotly") / "package_data" / "plotly.min.js").read_bytes(),
 }

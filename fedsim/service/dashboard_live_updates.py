@@ -11,7 +11,6 @@ from anyio.to_thread import run_sync
 from fastapi.sse import ServerSentEvent
 
 from fedsim.analysis.render.dashboard import downsample_metric_curve, to_json_list
-from fedsim.analysis.results.facts import ZERO_GAP
 from fedsim.analysis.results.outlines import read_means, read_outlines
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.variance import AVERAGED, WINDOW, average_recent_rounds, is_estimate
@@ -51,8 +50,6 @@ def _describe_charts(metrics: dict[str, Metric]) -> dict[str, dict[str, str]]:
         charts[SAMPLING_VARIANCE] = {"title": get_display_name(SAMPLING_VARIANCE), "hint": hint, "averaged": AVERAGED}
         if "unreliable" in metrics[SAMPLING_VARIANCE].display_name:
             charts[SAMPLING_VARIANCE]["title"] += ", unreliable"
-    if "spectral_gap" in charts:
-        charts["spectral_gap"]["hint"] = f"higher mixes faster; {ZERO_GAP}"
     return charts
 
 

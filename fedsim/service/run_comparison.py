@@ -17,9 +17,10 @@ from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.main_table import TableOptions, build_table
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval, Paired
 from fedsim.analysis.results.run_set import METHOD, RecordedRun, RunSet, is_fraction, list_axes, shorten_key
-from fedsim.analysis.results.x_axis import UPDATES_AXIS, locate_rounds
+from fedsim.analysis.results.x_axis import locate_rounds
 from fedsim.analysis.views.cells import format_interval
 from fedsim.analysis.views.comparison import build_differences_table, plot_metric
+from fedsim.analysis.views.dashboard import AXES
 from fedsim.analysis.views.main_table import tabulate
 from fedsim.analysis.views.tuning import list_preparations
 from fedsim.service.run_index import IDS_PER_QUERY
@@ -27,17 +28,18 @@ from fedsim.store.database import Store
 from fedsim.store.queries import finite_or_none
 
 Axis = Literal["round", "virtual", "updates", "bytes", "up", "wall"]
-AXES: dict[str, tuple[str, ...]] = {
-    "round": ("round",),
-    "virtual": ("virtual_s",),
-    "updates": (UPDATES_AXIS,),
-    "bytes": ("bytes_down", "bytes_up", "bytes_exchanged"),
-    "up": ("bytes_up",),
-    "wall": ("round_s",),
-}
-"""The metrics behind each x axis: simulated time, and the totals of client updates, bytes and training time."""
-
 MAX_SETTING_COLUMNS = 4
+
+
+def read_results(store: Store, ids: Sequence[str]) -> Results:
+    """Group runs that differ only in the seed, in the order of `ids`."""
+    return Results.from_repeats(RunSet(store, sorted(store.runs(ids), key=lambda row: ids.index(row.run))))
+
+
+def resolve_band(results: Results, band: str) -> str:
+    """Replace `auto` by the default of figures."""
+    seeds = min((len(runs) for runs in results.drawn.values() if len(runs) > 1), default=1)
+    return choose_band(seeds) if band == "auto" else band
 
 
 def build_comparison_data(
@@ -54,15 +56,12 @@ def build_comparison_data(
     Unsuccessful runs are left out of the bands and the table. Each band's key `not_counted` holds a note about them.
     `band` is `ci`, `sd`, `range`, `none`, or `auto` for the default of figures.
     """
-    rows = {row.run: row for row in store.runs(ids)}
-    run_set = RunSet(store, [rows[run] for run in ids if run in rows])
-    results = Results.from_repeats(run_set)
-    if band == "auto":
-        band = choose_band(min((len(runs) for runs in results.drawn.values() if len(runs) > 1), default=1))
+    results = read_results(store, ids)
+    run_set, band = results.runs, resolve_band(results, band)
     chart = plot_metric(results, metric, {label: results.compute_band(metric, label, band) for label in results.groups})
 
     def locate(seeds: Iterable[RecordedRun], curve: dict[str, Any]) -> dict[str, Any]:
-        x = locate_rounds(run_set, seeds, AXES[axis], np.array(curve["round"]))
+        x = locate_rounds(run_set, seeds, AXES[axis][1], np.array(curve["round"]))
         return {"round": curve["round"], "x": to_json_list(x)} | curve
 
     curves, bands = [], []
@@ -76,8 +75,8 @@ def build_comparison_data(
         about["runs"] = [run.row.run for run in results.groups[label]]
         mean = locate(results.drawn[label].values(), render_curve(chart.curves[label], points))
         bands.append(about | mean | {"title": method.name, "style": method.style})
-    averaged, percent = results.describe_averaging(metric), _is_shown_in_percent(run_set, metric)
-    paired = results.compare(metric, "mean" if averaged else "final") if rows else Paired({}, "")
+    averaged, percent = results.describe_averaging(metric), is_shown_in_percent(run_set, metric)
+    paired = results.compare(metric, "mean" if averaged else "final") if results.groups else Paired({}, "")
     table, texts = [], []
     for label, value in paired.intervals.items():
         intervals, row = {"value": value}, {"label": label, "value": _serialize(value)}
@@ -109,7 +108,8 @@ def _serialize(interval: ConfidenceInterval, **more: float) -> dict[str, Any]:
     return {name: finite_or_none(value) for name, value in (asdict(interval) | more).items()}
 
 
-def _is_shown_in_percent(runs: RunSet, metric: str) -> bool:
+def is_shown_in_percent(runs: RunSet, metric: str) -> bool:
+    """Return whether a metric is a fraction in all runs."""
     curves = [values for (_, name), (_, values) in runs.read_curves([metric]).items() if name == metric]
     return is_fraction(metric, (float(np.abs(values).max()) for values in curves))
 
@@ -121,7 +121,7 @@ def build_main_table(store: Store, ids: Sequence[str], metric: str, spread: str,
         exports = dict.fromkeys(("latex", "markdown", "csv"), "")
         return {"row_titles": [], "header": [], "rows": [], "notes": ["These runs have no such values yet."], **exports}
     first = next(run for run in runs.runs if run.row.run == ids[0])
-    percent = _is_shown_in_percent(runs, metric)
+    percent = is_shown_in_percent(runs, metric)
     options = TableOptions(metrics=[metric], spread=spread, percent=percent, rank=rank, baseline=first.name_method())
     main = build_table(runs, options)
     view = tabulate(main)

@@ -17,21 +17,23 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.render.dashboard import render_curve
-from fedsim.analysis.results.confidence_bands import compute_confidence_band
+from fedsim.analysis.render.dashboard import render_chart, render_curve
 from fedsim.analysis.results.digits import Digits
-from fedsim.analysis.results.facts import ZERO_GAP
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.run_set import (
     METHOD,
     NO_VALUE,
     RecordedRun,
     RunSet,
+    format_key_value,
     list_axes,
     shorten_key,
     sort_naturally,
 )
 from fedsim.analysis.results.variance import AVERAGED, is_estimate
+from fedsim.analysis.views.chart import HeatMap, Picture
+from fedsim.analysis.views.dashboard import Drawing
+from fedsim.analysis.views.run import chart_participation
 from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import get_display_name, get_metric_bounds
@@ -45,6 +47,9 @@ CONDITION = r"^([^=!<>]+)(!=|<=|>=|=|<|>)(.*)$"
 METRIC_PREFIX = "metric:"
 _COMPARISONS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _OWN_KEYS = (METHOD, "study", "status", "name", "seed")
+_VARIANCES = (SAMPLING_VARIANCE, "probe_variance.this", "consensus_distance", "update_variance", "train_loss")
+DEFAULT_CURVES = 8
+MAX_COMPARED_RUNS = 200
 MAX_METRIC_COLUMNS = 3
 MAX_SUGGESTIONS = 50
 SAMPLE_SIZE = 100
@@ -62,6 +67,8 @@ class ListView:
     by: Sequence[str] = ()
     columns: Sequence[str] = ()
     sort: str = ""
+    offset: int = 0
+    limit: int = 50
 
 
 def _split(runs: Iterable[RecordedRun], key: Callable[[RecordedRun], Hashable]) -> list[Runs]:
@@ -71,14 +78,11 @@ def _split(runs: Iterable[RecordedRun], key: Callable[[RecordedRun], Hashable]) 
     return list(parts.values())
 
 
-def _pick_averaged(results: Results) -> Runs:
+def _pick_averaged(runs: RunSet, repeats: Iterable[Runs]) -> Runs:
     """Return the runs in a row's numbers and curves. Unsuccessful runs are shown only if none succeeded."""
+    results = Results(runs, {members[0].row.run: members for members in repeats})
     picked = results.counted if any(results.counted.values()) else results.drawn
     return [run for seeds in picked.values() for run in seeds.values()]
-
-
-def _collect(runs: RunSet, repeats: Iterable[Runs]) -> Results:
-    return Results(runs, {members[0].row.run: members for members in repeats})
 
 
 class RunList:
@@ -137,7 +141,7 @@ class RunList:
         return rows
 
     def _list_averaged(self, runs: Runs) -> Runs:
-        return _pick_averaged(_collect(self._runs, _split(runs, self._repeat_of.__getitem__)))
+        return _pick_averaged(self._runs, _split(runs, self._repeat_of.__getitem__))
 
     def _summarize(self, rows: Sequence[Runs], metric: str) -> list[dict[str, Any]]:
         """Return each row's mean and standard deviation of the runs' last values."""
@@ -208,6 +212,7 @@ class RunList:
     def _describe_row(self, runs: Runs) -> dict[str, Any]:
         names = list(dict.fromkeys(run.row.name for run in runs))
         return {
+            "label": self._name_row(runs),
             "name": names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more",
             "runs": [
                 {"id": run.row.run, "seed": str(run.seed), "status": run.row.status}
@@ -222,14 +227,58 @@ class RunList:
             "cells": [],
         }
 
-    def to_json(self, offset: int, limit: int) -> dict[str, Any]:
-        """Return a page of rows, and the settings and metrics that a view can choose from."""
-        sources, page = self._metric_sources, self._rows[offset : offset + limit]
-        table_metrics = select_metrics(sources.metrics, "table", sources.define)
+    def _name_row(self, runs: Runs) -> str:
+        keys = [key for key in self._columns if not key.startswith(METRIC_PREFIX)]
+        values = {key: {self._get_value(run, key) for run in runs} for key in keys}
+        shared = [format_key_value(key, *own) for key, own in values.items() if len(own) == 1 and NO_VALUE not in own]
+        return ", ".join(shared) or runs[0].row.name
+
+    @cached_property
+    def _table_metrics(self) -> list[str]:
+        sources = self._metric_sources
+        names = select_metrics(sources.metrics, "table", sources.define)
         for newest in [run for run in sources.runs if run.row.round][:1]:  # Older runs may be of another task.
             recorded = queries.list_metric_names(self._store, newest.row.run)
-            table_metrics.sort(key=lambda name: newest.choose_metric(name) not in recorded)
-        columns = list(dict.fromkeys(self._view.columns or self._choose_columns(table_metrics)))
+            names.sort(key=lambda name: newest.choose_metric(name) not in recorded)
+        return names
+
+    @cached_property
+    def _columns(self) -> list[str]:
+        return list(dict.fromkeys(self._view.columns or self._choose_columns(self._table_metrics)))
+
+    @property
+    def _page(self) -> list[Runs]:
+        return self._rows[self._view.offset : self._view.offset + self._view.limit]
+
+    def draw(self, pick: Sequence[str], y: str, variance: str, clients: str, drawing: Drawing) -> dict[str, Any]:
+        """Return the charts of the page's rows that have a run in `pick`, or else of its first rows."""
+        picked = [runs for runs in self._page if any(run.row.run in pick for run in runs)]
+        rows: dict[str, Runs] = {}
+        for number, runs in enumerate(picked or self._page[:DEFAULT_CURVES], 1):
+            name = self._name_row(runs)
+            rows[f"{name} #{number}" if name in rows else name] = sorted(runs, key=lambda run: run.seed)
+        notes = ["selected rows"] if picked else [f"first {len(rows)} rows"] * (len(rows) < len(self._rows))
+        notes += [f"{MAX_COMPARED_RUNS} runs each"] * any(len(runs) > MAX_COMPARED_RUNS for runs in rows.values())
+        rows = {name: runs[:MAX_COMPARED_RUNS] for name, runs in rows.items()}
+        titles = {run: f"{name}, seed {run.seed}" for name, runs in rows.items() for run in runs}
+        drawn = RunSet.from_runs(self._store, titles)
+        by_run = choose_run_styles(RunSet.from_runs(self._store, (runs[0] for runs in rows.values())))
+        styles = {name: by_run[runs[0].row.run] for name, runs in rows.items()}
+        known = [*self._table_metrics, *self._metric_sources.metrics, "test_loss"]
+        shown = [next(filter(known.__contains__, names), known[0]) for names in ([y], [variance, *_VARIANCES])]
+        charts: list[Picture] = []
+        for metric in shown:
+            curves = {name: drawing.average(drawn, self._list_averaged(runs), metric) for name, runs in rows.items()}
+            charts.append(drawing.chart(drawn, metric, curves, styles, *notes))
+        for run in sorted(titles, key=lambda run: run.row.run != clients)[:1]:
+            shown.append(run.row.run)
+            charts += chart_participation(self._store, {"": run.row}) or [HeatMap("", np.zeros((0, 0)), [], [])]
+        content = {"shown": shown, "styles": by_run, "runs": [(run.row.run, title) for run, title in titles.items()]}
+        return content | {"charts": [render_chart(chart, drawing.points) for chart in charts]}
+
+    def to_json(self) -> dict[str, Any]:
+        """Return a page of rows, and the settings and metrics that a view can choose from."""
+        sources, page, columns = self._metric_sources, self._page, self._columns
         rows = [self._describe_row(runs) for runs in page]
         titles = []
         for column in columns:
@@ -247,7 +296,7 @@ class RunList:
                 cells = [sorted({self._get_value(run, column) for run in runs}, key=sort_naturally) for runs in page]
             for row, cell in zip(rows, cells, strict=True):
                 row["cells"].append(cell)
-        metrics = {name: sources.define(name) for name in (*table_metrics, *sources.metrics)}
+        metrics = {name: sources.define(name) for name in (*self._table_metrics, *sources.metrics)}
         if SAMPLING_VARIANCE in metrics:  # Its title and direction depend on each run's server.
             metrics[SAMPLING_VARIANCE] = self._runs.define(SAMPLING_VARIANCE)
         return {
@@ -260,7 +309,6 @@ class RunList:
                 {"name": name, "title": get_display_name(name, metric), "better": metric.better}
                 | {"percent": metric.most == 1}
                 | ({"averaged": AVERAGED} if is_estimate(metric) else {})
-                | ({"note": ZERO_GAP} if name == "spectral_gap" else {})
                 for name, metric in metrics.items()
             ],
         }
@@ -287,15 +335,8 @@ def _to_number(value: Any) -> float:
 
 def build_row_curves(runs: RunSet, metrics: Sequence[str], points: int) -> dict[str, Any]:
     """Return the mean curve of a row's runs for each metric, with a band of one standard deviation."""
-    results = _collect(runs, runs.group_repeats())
-    averaged = _pick_averaged(results)
-    is_finished = all(run.succeeded for run in averaged)
-    bands = {}
-    for metric in metrics:
-        curves = [curve for run in averaged if (curve := results.read_drawn_curve(run, metric))]
-        band = compute_confidence_band(curves, is_finished=is_finished, kind="sd")
-        bands[metric] = render_curve(band.clip_to_range(*get_metric_bounds(metric)), points)
-    return bands
+    seeds = _pick_averaged(runs, runs.group_repeats())
+    return {metric: render_curve(Drawing(points=points).average(runs, seeds, metric), points) for metric in metrics}
 
 
 def choose_run_styles(runs: RunSet) -> dict[str, int]:

@@ -1,23 +1,23 @@
 """Terminal, reports, figures, dashboard and docs all take a metric's label from its registration."""
 
 import io
-import json
 import re
 from pathlib import Path
 
 import pytest
 from rich.console import Console
 
+from fedsim.analysis.views.dashboard import Drawing
 from fedsim.cli import main
 from fedsim.metrics import METRICS, Evaluated, RunEnded
 from fedsim.metrics.registry import MAIN_METRICS, get_display_name
 from fedsim.metrics.sinks.console import ConsoleSink
-from fedsim.service.assets import ASSETS
+from fedsim.service.pages import build_run_page
 from fedsim.store.database import Store
 from tests.metrics.conftest import done, started
+from tests.service.conftest import run_started
 
 ROOT = Path(__file__).parents[2]
-PANELS = ROOT / "fedsim" / "service" / "static" / "panels.js"
 FINAL = {"test_accuracy": 0.875, "test_loss": 0.5, "distance": 2.0}
 
 
@@ -46,20 +46,11 @@ def test_run_list_header_uses_display_names(tmp_path: Path, capsys: pytest.Captu
     assert head[-2:] == [get_display_name("test_accuracy"), get_display_name("test_loss")]
 
 
-def test_dashboard_uses_display_names() -> None:
-    page = ASSETS["words.js"].read()  # not cached: other tests register more metrics
-    match = re.fullmatch(r"export const TITLES = (\{.*\});\n", page.decode())
-    assert match is not None
-    assert json.loads(match[1]) == {name: get_display_name(name) for name in METRICS}
-
-
-def test_dashboard_panels_define_no_titles() -> None:
-    found = re.search(r"const PANELS = \[\n(.*?)\n\];", PANELS.read_text(encoding="utf-8"), re.DOTALL)
-    assert found is not None
-    first = re.findall(r'(?:metrics: \[|family: |\.\.\.\w+ModelPanel\()"([a-z0-9_]+)"', found[1])
-    assert len(first) == len(found[1].splitlines())
-    assert {*first} - {"accuracy"} <= METRICS.keys()  # "accuracy" is the task metric of the per-client panels
-    assert "title" not in found[1]
+def test_dashboard_uses_display_names(tmp_path: Path) -> None:
+    with Store(tmp_path / "fedsim.db") as store:
+        store.write([run_started("a"), Evaluated(run="a", round=0, values=FINAL)])
+        charts = build_run_page(store, "a", Drawing())["charts"]
+    assert [chart["title"] for chart in charts] == [*map(get_display_name, FINAL)]
 
 
 def test_reference_page_uses_display_names() -> None:

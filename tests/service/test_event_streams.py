@@ -1,16 +1,13 @@
 """Server-sent events: a snapshot, and then each change once."""
 
 import json
-import re
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 
-from fedsim.metrics import METRICS, Evaluated, RolledBack, RoundDone, RunEnded
-from fedsim.service import dashboard_live_updates
+from fedsim.metrics import Evaluated, RolledBack, RunEnded
 from fedsim.store.database import Store
 from tests.service.conftest import complete_run, evaluated, round_done, run_started
 
@@ -62,15 +59,6 @@ def test_new_metric_is_streamed_from_its_first_value(stream: Iterator[tuple[str,
     next(stream)
     store.write([round_done("a", 2, **{"probe_variance.mifa": 0.3})])
     assert next(stream)[1]["series"]["probe_variance.mifa"] == {"round": [2], "value": [0.3]}
-
-
-def test_every_metric_that_a_panel_names_is_sent(store: Store) -> None:
-    panels = (Path(dashboard_live_updates.__file__).parent / "static" / "panels.js").read_text()
-    named = [METRICS[name] for name in re.findall(r'"(\w+_\w+)"', panels) if name in METRICS]
-    names = {f"{one.name}.this" if one.tagged else one.name for one in named}
-    names |= {"client_mse_mean", "client_mse_worst_decile", "client_mse_q10", "client_mse_q90", "personal_mse_mean"}
-    store.write([run_started("a"), RoundDone(run="a", round=1, values=dict.fromkeys(names, 1.0))])
-    assert names == {*dashboard_live_updates.select_dashboard_metrics(store, "a")}
 
 
 def test_rollback_triggers_a_new_snapshot(stream: Iterator[tuple[str, Any]], store: Store) -> None:

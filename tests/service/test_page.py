@@ -206,14 +206,14 @@ def test_a_buffered_run_has_more_axes_and_a_distribution_of_staleness(page, site
     events = rounds(run, 1, 40)
     for event in (one for one in events if isinstance(one, RoundDone)):
         r = event.round
-        event.values.update(virtual_s=2.5 * r, client_updates=10.0 * r, staleness_mean=2.0, staleness_max=3.0 + r % 5)
+        event.values.update(virtual_s=2.5 * r, cohort_size=10.0, staleness_mean=2.0, staleness_max=3.0 + r % 5)
     summary = {"staleness": {"mean": 2.0, "percentiles": [k**2 // 1400 for k in range(101)]}}
     site_store.write([run_started(run, num_clients=CLIENTS, rounds=40), *events])
     site_store.write([RunEnded(run=run, status="completed", summary=summary)])
     page.goto(f"{site}/#/runs/{run}")
-    expect(page.locator("section[aria-label='Distribution of staleness'] .scatterlayer .trace")).to_have_count(1)
+    expect(page.locator("section[aria-label$='at most this staleness'] .scatterlayer .trace")).to_have_count(1)
     last = "document.querySelector(\"section[aria-label='Test accuracy'] .plot\").data[0].x.at(-1)"
-    for axis, end in (("client_updates", 400), ("virtual_s", 100)):
+    for axis, end in (("updates", 400), ("virtual", 100)):
         page.get_by_label("X axis").select_option(axis)
         page.wait_for_function(f"{last} === {end}")
     shoot("buffered")
@@ -227,7 +227,7 @@ def test_a_private_run_shows_what_epsilon_means(page, site, site_store, shoot):
     spent = [Evaluated(run=run, round=r, values={"dp_epsilon": 0.4 * r, "dp_epsilon_mean": 0.25 * r}) for r in (5, 10)]
     site_store.write([*spent, RunEnded(run=run, status="completed", summary={"privacy": privacy})])
     page.goto(f"{site}/#/runs/{run}")
-    expect(page.locator("section[aria-label='Epsilon against participation'] .scatterlayer .trace")).to_have_count(1)
+    expect(page.locator("section[aria-label='Epsilon against p_i'] .scatterlayer .trace")).to_have_count(1)
     for text in ("mean 2.5", "one example", "0.001", "stop.metric"):
         expect(page.locator(".tile", has_text="Epsilon")).to_contain_text(text)
     shoot("private")
@@ -258,7 +258,7 @@ def test_a_personalized_run_shows_its_clients(page, site, site_store, shoot):
     page.goto(f"{site}/#/runs/{run}")
     for title in ("over clients", "against p_i", "against absence"):
         expect(page.locator(f"section[aria-label='Accuracy {title}'] .scatterlayer .trace")).to_have_count(3)
-    expect(page.locator("section[aria-label='Personal accuracy'] .scatterlayer .trace")).to_have_count(2)
+    expect(page.locator("section[aria-label='Personal accuracy'] .scatterlayer .trace")).to_have_count(1)
     shoot("personal")
 
 
@@ -311,15 +311,15 @@ def test_two_runs_are_overlaid_and_the_axis_switches(page: Page, site: str, shoo
     for strategy in ("fedavg", "fedstale"):
         page.get_by_label(f"Compare digits {strategy}, seed 1").check()
     page.get_by_role("button", name="Compare 2 runs").click()
-    plot = page.locator("section[aria-label='Comparison'] .plot")
+    plot = page.locator("section[aria-label='Test accuracy'] .plot")
     expect(plot.locator(".scatterlayer .trace")).to_have_count(2)
-    expect(plot.locator(".xtitle")).to_have_text("rounds")
-    for axis, title in (("bytes", "bytes exchanged"), ("wall", "training time (s)"), ("round", "rounds")):
+    expect(plot.locator(".xtitle")).to_have_text("round")
+    for axis, title in (("bytes", "bytes exchanged"), ("wall", "training time (s)"), ("round", "round")):
         page.locator("#choose-x").select_option(axis)
         expect(plot.locator(".xtitle")).to_have_text(title)
         expect(plot.locator(".scatterlayer .trace")).to_have_count(2)
     page.locator("#choose-x").select_option("virtual")
-    expect(page.locator("section[aria-label='Comparison'] .hint")).to_contain_text("choose another")
+    expect(page.locator("section[aria-label='Test accuracy'] .hint")).to_contain_text("choose another")
     page.locator("#choose-x").select_option("bytes")
     page.get_by_role("button", name="log").click()
     page.wait_for_function("document.querySelector('.tall .plot').layout.yaxis.type === 'log'")
@@ -361,7 +361,7 @@ def test_all_runs_give_a_table_for_a_paper(
 def test_seeds_become_a_band_and_differences_are_paired(page: Page, site: str, shoot: Callable[[str], None]) -> None:
     ids = [f"{strategy}-{seed}" for strategy in ("fedavg", "fedstale") for seed in (1, 2, 3)]
     page.goto(f"{site}/#/compare?{'&'.join(f'run={run}' for run in ids)}")
-    plot = page.locator("section[aria-label='Comparison'] .plot")
+    plot = page.locator("section[aria-label='Test accuracy'] .plot")
     expect(plot.locator(".scatterlayer .trace")).to_have_count(4)  # two bands, two lines
     expect(page.locator("#differences")).to_contain_text("FedStale")
     shoot("compare")
@@ -391,8 +391,8 @@ def test_dark_mode_is_a_button_and_is_remembered(page: Page, site: str, shoot: C
 
 def test_charts_download_as_csv_and_png(page: Page, site: str) -> None:
     page.goto(f"{site}/#/runs/fedavg-1")
-    panel = page.locator("section[aria-label='Test loss']")
-    expect(panel.locator(".scatterlayer .trace")).to_have_count(2)
+    panel = page.locator("section[aria-label='Train loss']")
+    expect(panel.locator(".scatterlayer .trace")).to_have_count(1)
     with page.expect_download() as table:
         panel.get_by_role("button", name="CSV").click()
     text = table.value.path().read_text()

@@ -11,6 +11,15 @@ import numpy.typing as npt
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, Vector
 from fedsim.analysis.views.cells import CellText
+from fedsim.analysis.views.chart import (
+    Bars,
+    Diagram,
+    HeatMap,
+    MetricSubplot,
+    Picture,
+    collect_styles,
+    describe_panel_bands,
+)
 from fedsim.analysis.views.table import Table
 
 
@@ -26,6 +35,43 @@ def render_json(table: Table) -> dict[str, Any]:
         "rows": rows,
         "notes": [table.title, *table.notes],
     }
+
+
+def render_chart(chart: Picture | Bars, points: int) -> dict[str, Any]:
+    """Return a chart with at most `points` points per curve."""
+    content: dict[str, Any]
+    match chart:
+        case MetricSubplot():
+            content = _render_lines(chart, points)
+        case Bars():
+            values = to_json_list(np.array([*chart.values.values()]))
+            content = {"kind": "bars", "labels": [*chart.values], "values": values, "x": chart.axis}
+        case HeatMap():
+            content = {
+                "kind": "heat",
+                "rounds": chart.rounds,
+                "clients": chart.clients,
+                "values": chart.values.tolist(),
+            }
+            content |= {"most": min(1.0, chart.values.max(initial=0) or 1.0), "caption": "which clients took part when"}
+        case Diagram():
+            low, high = sorted(chart.scale.limits or (0, 0))
+            content = {"kind": "graph", "lines": chart.lines, "nodes": chart.nodes}
+            content |= {"percent": "accuracy" in str(chart.scale.label), "limits": (low * (low < high), high or 1)}
+        case _:
+            raise TypeError(f"the dashboard draws no {type(chart).__name__}")
+    return {"title": chart.title, "caption": "; ".join(chart.notes)} | content
+
+
+def _render_lines(chart: MetricSubplot, points: int) -> dict[str, Any]:
+    styles = collect_styles([chart])
+    curves = []
+    for name, curve in chart.curves.items():
+        kept = select_downsampled_indices(curve.mean, points)
+        arrays = {"x": curve.rounds, "mean": curve.mean, "low": curve.low, "high": curve.high}
+        curves.append({"name": name, "style": styles[name]} | {key: to_json_list(a[kept]) for key, a in arrays.items()})
+    content = {"kind": "lines", "caption": describe_panel_bands([chart]), "curves": curves, "x": chart.x_label}
+    return content | {"percent": chart.in_percent, "log": bool(chart.y.is_log), "most": 1 if chart.in_percent else None}
 
 
 Indices = npt.NDArray[np.int64]

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np
 
-from fedsim.analysis.results.variance import WINDOW, average_recent_rounds
+from fedsim.analysis.results.variance import WINDOW, average_recent_rounds, scale_by_server_rate
 from fedsim.store import queries
 from fedsim.store.blocks import Blocks, find_extreme_rounds, read_blocks
 from fedsim.store.database import RunRow, Store
@@ -24,12 +24,17 @@ def _read_blocks(store: Store, row: RunRow, metric: str) -> Blocks:
 
 
 def read_outlines(
-    store: Store, wanted: Sequence[tuple[RunRow, str]], points: int, *, is_averaged: bool = False
+    store: Store,
+    wanted: Sequence[tuple[RunRow, str]],
+    points: int,
+    *,
+    is_averaged: bool = False,
+    is_scaled: bool = False,
 ) -> Mapping[str, Series]:
     """Return by run id the curves of (run, metric) pairs, with at least the values that `points` points need.
 
     The curves of long runs get the same rounds, so that they can be averaged. With `is_averaged`, each value is the
-    mean of the last `WINDOW` rounds.
+    mean of the last `WINDOW` rounds. `is_scaled` first multiplies it by the square of the server's rate.
     """
     rounds: set[int] = set()
     thinned = set()
@@ -39,14 +44,17 @@ def read_outlines(
             with store.read_connection() as connection:
                 rounds |= find_extreme_rounds(connection, row.run, metric, blocks, max(1, (points - 2) // 2))
     whole = queries.read_metric_curves(store, {(row.run, name): -1 for row, name in wanted if row.run not in thinned})
-    curves = {run: average_recent_rounds(curve) if is_averaged else curve for (run, _), curve in whole.items()}
     needed = {round - lag for round in rounds for lag in range(WINDOW if is_averaged else 1)}
-    for row, metric in wanted:
-        if row.run in thinned:
-            curve = queries.read_values_at(store, row.run, metric, needed)
+    curves = {}
+    for row, name in wanted:
+        curve = (
+            queries.read_values_at(store, row.run, name, needed) if row.run in thinned else whole.get((row.run, name))
+        )
+        if curve is not None:
+            curve = scale_by_server_rate(row, curve) if is_scaled else curve
             read, values = average_recent_rounds(curve) if is_averaged else curve
-            is_kept = np.isin(read, [*rounds])
-            curves[row.run] = read[is_kept], values[is_kept]
+            kept = np.isin(read, [*rounds]) if row.run in thinned else slice(None)
+            curves[row.run] = read[kept], values[kept]
     return curves
 
 

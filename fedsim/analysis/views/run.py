@@ -51,7 +51,7 @@ def chart_clusters(name: str, assignments: ClientClusterAssignments) -> Iterator
     yield HeatMap(f"Clusters: {name}", assignments.cluster_ids[order], edges, range(len(order) + 1), y)
 
 
-def chart_graphs(store: Store, runs: Mapping[str, RunRow]) -> Iterator[Picture]:
+def chart_graphs(store: Store, runs: Mapping[str, RunRow]) -> Iterator[Diagram]:
     """Yield the communication graph of each gossip run. Graphs of the same metric share their color scale."""
     graphs = [(name, graph) for name, row in runs.items() if (graph := read_client_graph(store, row.run))][:MAX_GRAPHS]
     for name, graph in graphs:

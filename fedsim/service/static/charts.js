@@ -6,7 +6,7 @@ const charts = new Set();
 let loading = null;
 
 export const color = (k) => cssVariable(`--c${k % COLORS}`);
-export const dash = (k) => cssVariable(`--d${(k + 3 * Math.floor(k / COLORS)) % COLORS}`).replace("none", "solid");
+const dash = (k) => cssVariable(`--d${(k + 3 * Math.floor(k / COLORS)) % COLORS}`).replace("none", "solid");
 export const cssVariable = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 export const escapeLabel = (text) => String(text).replaceAll("&", "&amp;").replaceAll("<", "&lt;"); // Plotly interprets HTML tags in labels
 
@@ -15,7 +15,7 @@ export function lineSample(k) {
   return svg("svg", { width: "22", height: "8", "aria-hidden": "true" }, svg("line", { x1: "0", x2: "22", y1: "4", y2: "4", stroke: `var(--c${k % COLORS})`, "stroke-width": "3", "stroke-dasharray": dash(k).replace("solid", "none") }));
 }
 
-export function withOpacity(hex, opacity) {
+function withOpacity(hex, opacity) {
   const parts = [1, 3, 5].map((k) => parseInt(hex.slice(k, k + 2), 16));
   return `rgba(${parts.join(",")},${opacity})`;
 }
@@ -35,13 +35,12 @@ export function redrawCharts() {
 }
 
 export function destroyCharts() {
-  for (const chart of charts) if (window.Plotly) window.Plotly.purge(chart.plot);
-  charts.clear();
+  for (const chart of charts) chart.destroy();
 }
 
 // A card with one chart. `make()` returns {traces, layout} and is called again when the data or the theme changes.
 export class Chart {
-  constructor({ title, hint, className = "", log = null, file, rows, hasOutsideLegend = false }, make) {
+  constructor({ title, control, className = "", log = null, file, rows, hasOutsideLegend = false }, make) {
     this.hasOutsideLegend = hasOutsideLegend;
     this.make = make;
     this.log = Boolean(log);
@@ -51,9 +50,15 @@ export class Chart {
     const table = rows && h("button", { type: "button", title: "Download the data as CSV", onclick: () => downloadFile(`${file}.csv`, csv(rows())) }, "CSV");
     const picture = h("button", { type: "button", title: "Download the chart as PNG", onclick: () => this.download(file) }, "PNG");
     this.heading = h("h2", {}, title);
-    this.hint = h("p", { className: "hint" }, hint ?? "");
-    this.node = h("section", { className: `card panel ${className}`, "aria-label": title }, h("header", {}, this.heading, h("div", { className: "tools" }, scale, table, picture)), this.hint, this.plot);
+    this.hint = h("p", { className: "hint" });
+    this.node = h("section", { className: `card panel ${className}`, "aria-label": title }, h("header", {}, this.heading, h("div", { className: "tools" }, scale, table, picture)), control, this.hint, this.plot);
     charts.add(this);
+  }
+
+  destroy() {
+    charts.delete(this);
+    window.Plotly?.purge(this.plot);
+    this.node.remove();
   }
 
   toggle(button) {
@@ -91,13 +96,13 @@ export class Chart {
       plot_bgcolor: cssVariable("--card"),
       font: { family: "system-ui, sans-serif", size: 12, color: cssVariable("--ink") },
       margin: { l: 44, r: 12, t: 10, b: 36 + below },
-      hovermode: "x unified",
-      hoverlabel: { bgcolor: cssVariable("--card"), bordercolor: cssVariable("--line"), font: { color: cssVariable("--ink") } },
+      hovermode: "closest",
+      hoverlabel: { namelength: -1, bgcolor: cssVariable("--card"), bordercolor: cssVariable("--line"), font: { color: cssVariable("--ink") } },
       legend: { orientation: "h", yref: "container", y: 0, yanchor: "bottom", x: 0, font: { size: 12 } },
-      uirevision: this.log ? "log" : "linear",
+      uirevision: `${this.log} ${xaxis.title?.text}`,
       ...rest,
       xaxis: { ...axis, showgrid: false, ...xaxis },
-      yaxis: { ...axis, exponentformat: "power", ...yaxis, ...(this.log ? logAxis(traces) : { type: yaxis?.type ?? "linear" }) },
+      yaxis: { ...axis, exponentformat: "power", ...yaxis, ...(this.log ? { ...logAxis(traces), autorangeoptions: {} } : { type: yaxis?.type ?? "linear" }) },
     };
   }
 

@@ -1,13 +1,11 @@
 // The comparison page: curves, bands over seeds, and paired differences.
-import { Chart, band, line, lineSample } from "./charts.js";
-import { fetchJson, errorNotice, h, showConnectionState, buildQuery } from "./dom.js";
-import { addTitles, capitalize, metricName, metricTitle, valueFormat } from "./format.js";
+import { lineSample } from "./charts.js";
+import { buildQuery, errorNotice, fetchJson, follow, h, offer } from "./dom.js";
 import { selectedRuns } from "./list.js";
+import { chartGrid } from "./panels.js";
 import { renderTable, resultsTable } from "./results.js";
 
-const AXES = { round: "rounds", virtual: metricName("virtual_s"), updates: metricName("client_updates"), bytes: "bytes exchanged", up: metricName("bytes_up"), wall: "training time (s)" };
 const BANDS = { auto: "automatic", ci: "95% confidence interval", sd: "± standard deviation", range: "range", none: "none" };
-const DEFAULT_METRICS = ["personal_accuracy_mean", "test_accuracy", "node_accuracy_mean", "distance", "test_loss", "consensus_distance"];
 
 export function showCompare(main, params) {
   document.title = "Compare · fedsim";
@@ -17,116 +15,55 @@ export function showCompare(main, params) {
     main.replaceChildren(h("div", { className: "card empty" }, h("h1", {}, "Nothing to compare yet"), h("p", {}, "Select two or more runs in the list. Runs that differ only in the seed are shown as one curve with a confidence band."), h("p", {}, h("a", { href: "#/" }, "Select runs"))));
     return () => {};
   }
-  const closers = [];
-  let closed = false;
-  main.replaceChildren(h("p", { className: "quiet" }, "Loading ..."));
-  start();
-  return () => { closed = true; closers.forEach((close) => close()); showConnectionState(""); };
+  const view = { run: ids, metric: params.getAll("metric"), x: params.get("x") ?? "round", band: Object.hasOwn(BANDS, params.get("band")) ? params.get("band") : "auto", seeds: params.get("seeds") };
+  let compared = []; // a response of /api/compare for each metric
+  const change = (changes) => { Object.assign(view, changes); page.load(); };
+  const select = (name, onchange = (event) => change({ [name]: event.target.value })) => h("select", { id: `choose-${name}`, onchange });
+  const field = (label, node) => h("label", { className: "field" }, label, node);
+  const [metric, axes, band] = [select("metric"), select("x"), select("band")];
+  const baseline = select("baseline", () => change({ run: [...new Set([...compared[0].groups[baseline.selectedIndex].runs, ...view.run])] }));
+  const averageSeeds = h("input", { type: "checkbox", checked: view.seeds !== "apart", id: "choose-seeds", onchange: () => change({ seeds: averageSeeds.checked ? null : "apart" }) });
+  const bar = h("div", { className: "bar" }, field("Metric", metric), field("X axis", axes), field("Band", band), field("Baseline", baseline), h("label", { className: "switch" }, averageSeeds, "Average over seeds"));
+  const chips = h("ul", { className: "chips", "aria-label": "Runs compared" });
+  const panels = h("div", { className: "panels compared" });
+  const rows = ({ runs, x, metric }) => [["group", "run", "seed", "round", x, metric], ...runs.flatMap((run) => run.round.map((r, k) => [run.group, run.id, run.seed, r, run.x[k], run.y[k]]))];
+  const draw = chartGrid(panels, "fedsim-compare", (value, k) => ({ className: "tall", log: value.log || params.get("log") === "1", rows: () => rows(compared[k]) }));
+  const differences = h("section", { className: "card table-card", "aria-label": "Differences" });
+  const problem = h("div", {}, h("p", { className: "quiet" }, "Loading ..."));
+  const results = resultsTable();
+  const body = h("div", { hidden: true }, bar, chips, panels, results.node, differences);
+  main.replaceChildren(h("h1", { className: "unseen" }, "Compare runs"), problem, body);
+  const page = follow(read, show, (error) => problem.replaceChildren(errorNotice(error, page.load), h("p", {}, h("a", { href: "#/" }, "All runs"))));
+  return page.close;
 
-  async function start() {
-    const found = await Promise.allSettled(ids.map((id) => fetchJson(`/api/runs/${encodeURIComponent(id)}`)));
-    if (closed) return;
-    const runs = found.filter((one) => one.status === "fulfilled").map((one) => one.value.content);
-    for (const run of runs) addTitles(run.summary.declared_metrics ?? {});
-    if (!params.has("metric")) runs.sort((one, other) => one.started - other.started);
-    const lost = found.find((one) => one.status === "rejected");
-    if (!runs.length) return main.replaceChildren(errorNotice(lost.reason, start), h("p", {}, h("a", { href: "#/" }, "All runs")));
-    follow(runs, ids.length - runs.length);
+  async function read() {
+    const { content } = await fetchJson(`/api/charts?${buildQuery(view)}`);
+    const replies = await Promise.all((content.shown.length ? content.shown : [""]).map((metric) => fetchJson(`/api/compare?${buildQuery({ run: content.runs, metric, x: view.x, points: 600 })}`)));
+    return { ...content, compared: replies.map((reply) => reply.content) };
   }
 
-  function follow(runs, missing) {
-    const metrics = [...new Set(runs.flatMap((run) => run.metrics))].sort();
-    const view = { metric: params.get("metric"), x: params.get("x") ?? "round", band: Object.hasOwn(BANDS, params.get("band")) ? params.get("band") : "auto", seeds: params.get("seeds") !== "apart" };
-    view.metric = metrics.includes(view.metric) ? view.metric : (DEFAULT_METRICS.find((name) => runs.every((run) => run.metrics.includes(name))) ?? DEFAULT_METRICS.find((name) => metrics.includes(name)) ?? metrics[0] ?? "test_accuracy");
-    let result = { runs: [], groups: [], table: [] };
-    const select = (label, name, options) => {
-      const node = h("select", { id: `choose-${name}` }, options.map(([value, text]) => h("option", { value, selected: value === view[name] }, text)));
-      node.addEventListener("change", () => { view[name] = node.value; load(); });
-      return h("label", { className: "field" }, label, node);
-    };
-    const averageSeeds = h("input", { type: "checkbox", checked: view.seeds, id: "choose-seeds" });
-    averageSeeds.addEventListener("change", () => { view.seeds = averageSeeds.checked; updateUrl(); show(); });
-    const baseline = h("select", { id: "choose-baseline" });
-    baseline.addEventListener("change", () => {
-      const first = result.groups.find((group) => group.label === baseline.value)?.runs ?? [];
-      runs.sort((one, other) => first.includes(other.id) - first.includes(one.id));
-      load();
-    });
-    const chips = h("ul", { className: "chips", "aria-label": "Runs compared" });
-    const rows = () => [["group", "run", "seed", "round", view.x, view.metric], ...result.runs.flatMap((run) => run.round.map((r, k) => [run.group, run.id, run.seed, r, run.x[k], run.y[k]]))];
-    const chart = new Chart({ title: "Comparison", className: "tall", log: params.get("log") === "1" || view.metric === "sampling_variance", file: "fedsim-compare", rows }, () => draw(result, view));
-    const table = h("section", { className: "card table-card", "aria-label": "Differences" });
-    const problem = h("div");
-    const results = resultsTable();
-    const bandField = select("Band", "band", Object.entries(BANDS));
-    main.replaceChildren(
-      h("h1", { className: "unseen" }, "Compare runs"),
-      h("div", { className: "bar" }, select("Metric", "metric", metrics.map((name) => [name, metricName(name)])), select("X axis", "x", Object.entries(AXES)), bandField, h("label", { className: "field" }, "Baseline", baseline), h("label", { className: "switch" }, averageSeeds, "Average over seeds"), h("span", { className: "spacer" }), h("a", { href: "#/" }, "Select runs")),
-      chips, ...(missing ? [h("p", { className: "notice error" }, `${missing} of the selected runs are not in this store.`)] : []), problem, chart.node, results.node, table);
-
-    async function load() {
-      updateUrl();
-      results.load({ run: runs.map((run) => run.id), metric: view.metric });
-      try {
-        const { content } = await fetchJson(`/api/compare?${buildQuery({ run: runs.map((run) => run.id), metric: view.metric, x: view.x, band: view.band, points: 600 })}`);
-        if (closed) return;
-        result = content;
-        problem.replaceChildren();
-        show();
-      } catch (error) {
-        if (!closed) problem.replaceChildren(errorNotice(error, load));
-      }
-    }
-    function updateUrl() {
-      const here = buildQuery({ run: runs.map((run) => run.id), metric: view.metric, x: view.x, band: view.band === "auto" ? null : view.band, seeds: view.seeds ? null : "apart" });
-      history.replaceState(null, "", `#/compare?${here}`);
-    }
-    function show() {
-      const several = result.groups.some((group) => group.seeds.length > 1);
-      averageSeeds.parentElement.hidden = !several;
-      bandField.hidden = !several || !view.seeds;
-      chips.replaceChildren(...result.groups.map((group) => chip(group, remove)));
-      baseline.replaceChildren(...result.groups.map((group) => h("option", { value: group.label }, group.title)));
-      baseline.parentElement.hidden = result.groups.length < 2;
-      chart.heading.textContent = result.averaged ? capitalize(result.averaged.title) : metricTitle(view.metric);
-      const noMetric = result.runs.length ? "" : "None of these runs reports this metric. ";
-      const noAxis = result.runs.length && result.runs.every((run) => run.x.every((x) => x === null)) ? "None of these runs reports the values for this x axis; choose another. " : "";
-      chart.hint.textContent = noMetric + noAxis + (result.averaged ? `${result.averaged.curves}${several && view.seeds ? "; " : ""}` : "") + (several && view.seeds ? `mean over seeds${result.band === "none" ? "" : `; band: ${BANDS[result.band]}`}` : "");
-      chart.hint.textContent = [chart.hint.textContent, ...(result.notes ?? [])].filter(Boolean).join("; ");
-      chart.refresh();
-      table.replaceChildren(h("header", {}, h("h2", {}, "Paired differences")), ...renderTable(result.differences, "differences", "Paired differences"));
-    }
-    function remove(removed) {
-      location.hash = `#/compare?${buildQuery({ run: runs.map((run) => run.id).filter((one) => !removed.includes(one)), metric: view.metric, x: view.x, band: view.band })}`;
-    }
-    load();
-    if (runs.some((run) => run.status === "running")) {
-      let waiting = null;
-      const source = new EventSource("/api/stream");
-      source.addEventListener("open", () => showConnectionState("live"));
-      source.addEventListener("error", () => showConnectionState("reconnecting", true));
-      source.addEventListener("changed", () => (waiting ??= setTimeout(() => { waiting = null; load(); }, 2000)));
-      closers.push(() => { source.close(); clearTimeout(waiting); });
-    }
+  function show(content) {
+    Object.assign(view, { run: content.runs, metric: content.shown });
+    history.replaceState(null, "", `#/compare?${buildQuery(view)}`);
+    compared = content.compared;
+    const [{ groups }] = compared;
+    const missing = new Set(ids).size - view.run.length;
+    problem.replaceChildren(missing ? h("p", { className: "notice error" }, `${missing} of the selected runs are not in this store.`) : "");
+    body.hidden = false;
+    offer(metric, content.metrics.map(({ name, title }) => [name, title]), view.metric[0]);
+    offer(axes, Object.entries(content.axes), view.x);
+    offer(band, Object.entries(BANDS), view.band);
+    offer(baseline, groups.map((group) => [group.label, group.title]), groups[0].label);
+    baseline.parentElement.hidden = groups.length < 2;
+    averageSeeds.parentElement.hidden = groups.every((group) => group.runs.length < 2);
+    band.parentElement.hidden = averageSeeds.parentElement.hidden || !averageSeeds.checked;
+    const remove = (removed) => (location.hash = `#/compare?${buildQuery({ ...view, run: view.run.filter((id) => !removed.includes(id)) })}`);
+    chips.replaceChildren(...groups.map((group) => chip(group, remove)));
+    draw(content.charts);
+    results.load({ run: view.run, metric: view.metric });
+    differences.replaceChildren(h("h2", {}, "Paired differences"), ...compared.flatMap((one, k) => renderTable(one.differences, `differences${k || ""}`, `Paired differences in ${one.metric}`)));
+    return content.is_running;
   }
-}
-
-function draw(result, view) {
-  const groupOf = (run) => result.groups.find((group) => group.label === run.group);
-  const several = result.groups.some((group) => group.seeds.length > 1);
-  const format = valueFormat(result.percent);
-  const hovertemplate = `%{y:${format.hover}} (round %{customdata})`;
-  let traces;
-  if (view.seeds && several) {
-    traces = result.groups.flatMap((group) => [
-      ...(group.high.some((end) => end !== null) ? [band(group.x, group.low, group.high, group.style, { legendgroup: group.label })] : []),
-      line(group.x, group.mean, group.title, group.style, { legendgroup: group.label, customdata: group.round, hovertemplate }),
-    ]);
-  } else {
-    traces = result.runs.map((run) => line(run.x, run.y, `${groupOf(run).title}${several ? `, seed ${run.seed}` : ""}`, groupOf(run).style, { customdata: run.round, hovertemplate }));
-  }
-  const yaxis = view.metric.includes("accuracy") ? { ...format.axis, minallowed: 0, maxallowed: 1 } : format.axis;
-  return { traces, layout: { showlegend: true, hovermode: view.x === "round" ? "x unified" : "closest", xaxis: { title: { text: AXES[view.x], standoff: 6 }, rangemode: "tozero", exponentformat: "SI" }, yaxis } };
 }
 
 // A legend chip for one group: its line style, its number of runs, and a button to remove it.

@@ -29,6 +29,31 @@ export function redraw(node, ...children) {
   if (key) [...node.querySelectorAll("[data-key]")].find((one) => one.dataset.key === key)?.focus({ preventScroll: true });
 }
 
+// Unchanged options stay, so that a live update does not close an open list.
+export function offer(select, options, chosen) {
+  if (select.offered !== String(options)) select.replaceChildren(...options.map(([value, text]) => h("option", { value }, text)));
+  select.offered = String(options);
+  if (select.value !== chosen) select.value = chosen;
+}
+
+// Keep a page current. `show` takes what `read` fetched, and returns whether a run is still training.
+export function follow(read, show, fail) {
+  let latest = 0;
+  let timer;
+  async function load() {
+    const [request, start] = [++latest, performance.now()];
+    clearTimeout(timer);
+    const { content, error } = await read().then((content) => ({ content }), (error) => ({ error }));
+    if (request !== latest) return;
+    const isLive = error ? (fail(error), !(error.status < 500)) : show(content);
+    showConnectionState(isLive ? (error ? "reconnecting" : "live") : "", Boolean(error));
+    // A slow answer lengthens the pause, so that watching takes little from the training.
+    if (isLive) timer = setTimeout(load, Math.max(1000, 5 * (performance.now() - start)));
+  }
+  load();
+  return { load, close: () => { latest++; clearTimeout(timer); showConnectionState(""); } };
+}
+
 export function announce(text) {
   document.getElementById("announce").textContent = text;
 }

@@ -1,35 +1,8 @@
 // Format numbers, times and run statuses for display.
 import { h, svg } from "./dom.js";
-import { TITLES } from "./words.js"; // generated from the metrics registry
-
-export function formatNumber(value, digits = 4) {
-  if (value === null || value === undefined || Number.isNaN(value)) return "–";
-  if (typeof value === "string") return value;
-  if (value !== 0 && (Math.abs(value) < 1e-3 || Math.abs(value) >= 1e6)) return value.toExponential(2);
-  return Number(value.toPrecision(digits)).toLocaleString("en", { maximumSignificantDigits: digits });
-}
 
 export function formatInteger(value) {
   return value.toLocaleString("en");
-}
-
-export function formatMetricValue(metric, value) {
-  if (value === null || value === undefined) return "–";
-  return metric.includes("accuracy") ? `${(100 * value).toFixed(1)} %` : formatNumber(value, 3);
-}
-
-// The format of a compared metric: d3 formats for the chart, and the unit for a heading.
-export function valueFormat(percent) {
-  if (percent) return { axis: { tickformat: ".1~%" }, hover: ".1%", unit: " (%)" };
-  return { axis: {}, hover: ".3~g", unit: "" };
-}
-
-export function seconds(value) {
-  if (value < 1e-3) return `${(1e6 * value).toPrecision(3)} µs`;
-  if (value < 1) return `${(1e3 * value).toPrecision(3)} ms`;
-  if (value < 120) return `${value.toPrecision(3)} s`;
-  if (value < 7200) return `${(value / 60).toFixed(0)} min`;
-  return `${(value / 3600).toFixed(1)} h`;
 }
 
 const LATEST = 253_370_764_800; // the start of the year 9999
@@ -53,21 +26,7 @@ export function formatDateTime(time) {
   return new Date(time * 1000).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "short" });
 }
 
-const titles = new Map(Object.entries(TITLES));
-
-// Learn the titles of custom metrics, which only their runs know.
-export function addTitles(metrics) {
-  for (const [name, metric] of Object.entries(metrics)) if (metric?.title) titles.set(name, String(metric.title));
-}
-
-export function metricName(metric) {
-  const [name, ...tag] = metric.split(".");
-  const label = titles.get(name) ?? name.replaceAll("_", " ");
-  return tag.length && tag[0] !== "this" ? `${label}, ${tag.join(".")}` : label;
-}
-
 export const capitalize = (text) => text.replace(/^./, (first) => first.toUpperCase());
-export const metricTitle = (metric) => capitalize(metricName(metric));
 
 const NO_UPDATE_S = 120;
 const SHAPES = {

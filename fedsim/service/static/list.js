@@ -17,7 +17,7 @@ export const selectedRuns = {
 
 function buildRequest({ text, status, where, by, column, sort, offset }, limit = PAGE) {
   const state = status === "archived" ? { tag: status } : { status }; // this tag hides a run unless the filter selects it
-  return `/api/groups?${buildQuery({ text, ...state, where, by, column, sort, offset, limit })}`;
+  return buildQuery({ text, ...state, where, by, column, sort, offset, limit });
 }
 
 const count = (number, noun) => `${formatInteger(number)} ${noun}${number === 1 ? "" : "s"}`;
@@ -32,7 +32,7 @@ export function showList(main, params) {
   let latestRequest = 0;
   let closed = false;
   const controls = listControls(view, change);
-  const charts = listCharts(view, change, MAX_COMPARED_RUNS, (chosen) => {
+  const charts = listCharts(view, change, (chosen) => {
     if (JSON.stringify(chosen) === JSON.stringify(styles)) return;
     styles = chosen;
     if (!closed) show();
@@ -61,7 +61,7 @@ export function showList(main, params) {
   async function load() {
     const request = ++latestRequest;
     try {
-      const { content } = await fetchJson(buildRequest(view));
+      const { content } = await fetchJson(`/api/groups?${buildRequest(view)}`);
       if (closed || request !== latestRequest) return;
       list = content;
       show();
@@ -78,8 +78,8 @@ export function showList(main, params) {
   function show() {
     const picked = view.pick.length;
     controls.update(list);
-    const drawn = charts.update(list);
-    redraw(container, list.rows.length ? listTable(list, view, { drawn, styles, expanded, change }) : empty(view));
+    charts.update(list, buildRequest(view));
+    redraw(container, list.rows.length ? listTable(list, view, { styles, expanded, change }) : empty(view));
     redraw(pager, ...pages(list.num_rows, Number(view.offset), change));
     const counts = `${count(list.num_runs, "run")} in ${count(list.num_rows, "row")}; last values as mean ± standard deviation`;
     if (summary.textContent !== counts) summary.textContent = counts;
@@ -94,7 +94,7 @@ export function showList(main, params) {
   }
 
   async function selectAll() {
-    const { content } = await fetchJson(buildRequest({ ...view, offset: "" }, MAX_COMPARED_RUNS));
+    const { content } = await fetchJson(`/api/groups?${buildRequest({ ...view, offset: "" }, MAX_COMPARED_RUNS)}`);
     const pick = content.rows.flatMap((row) => row.runs.map((run) => run.id)).slice(0, MAX_COMPARED_RUNS);
     if (content.num_runs > pick.length) announce(`${content.num_runs} runs match; the first ${pick.length} are selected`);
     change({ pick });

@@ -1,11 +1,11 @@
 // The list's table: one line per group of runs, which opens to show its seeds.
 import { lineSample } from "./charts.js";
 import { h } from "./dom.js";
-import { formatAge, formatInteger, statusBadge, valueFormat } from "./format.js";
+import { formatAge, formatInteger, statusBadge } from "./format.js";
 
 const isMetric = (key) => key.startsWith("metric:");
 
-export function listTable(list, view, { drawn, styles, expanded, change }) {
+export function listTable(list, view, { styles, expanded, change }) {
   const picked = new Set(view.pick);
   const columns = list.columns.map((column) => ({ ...list.metrics.find(({ name }) => `metric:${name}` === column.key), ...column }));
 
@@ -14,7 +14,7 @@ export function listTable(list, view, { drawn, styles, expanded, change }) {
     const orders = better === "higher" ? [`-${key}`, key, ""] : [key, `-${key}`, ""];
     const next = orders[(orders.indexOf(view.sort) + 1) % orders.length];
     const direction = view.sort === key ? "ascending" : view.sort === `-${key}` ? "descending" : null;
-    const button = h("button", { type: "button", "data-key": `sort ${key}`, title: `Sort by ${key}`, onclick: () => change({ sort: next }) }, title + valueFormat(percent).unit);
+    const button = h("button", { type: "button", "data-key": `sort ${key}`, title: `Sort by ${key}`, onclick: () => change({ sort: next }) }, title + (percent ? " (%)" : ""));
     return h("th", { scope: "col", className: isMetric(key) ? "num" : "", "aria-sort": direction }, button);
   }
 
@@ -33,8 +33,8 @@ export function listTable(list, view, { drawn, styles, expanded, change }) {
     const toggle = () => { expanded[isOpen ? "delete" : "add"](first); change({}); };
     const name = isSingle ? runLink(first, row.name) : h("button", { type: "button", "aria-expanded": String(isOpen), "data-key": `open ${first}`, title: row.name, onclick: toggle }, row.name);
     const line = h("tr", { [isSingle ? "data-run" : "data-group"]: first, "data-chosen": ids.some((id) => picked.has(id)) },
-      checkbox(ids, isSingle ? `${row.name}, seed ${row.runs[0].seed}` : describeRow(list, row), `row ${first}`),
-      h("td", { className: "sample" }, drawn.includes(row) && first in styles && lineSample(styles[first])),
+      checkbox(ids, isSingle ? `${row.name}, seed ${row.runs[0].seed}` : row.label, `row ${first}`),
+      h("td", { className: "sample" }, first in styles && lineSample(styles[first])),
       h("td", { className: "name" }, name, Object.entries(row.tags).map(([tag, note]) => h("span", { className: "tag", title: note || null }, tag))),
       columns.map((column, k) => (isMetric(column.key) ? metricCell(row.cells[k], ids.length) : settingCell(row.cells[k]))),
       statusCell(row),
@@ -49,15 +49,6 @@ export function listTable(list, view, { drawn, styles, expanded, change }) {
   const plain = (text, className) => h("th", { scope: "col" }, h("span", { className }, text));
   const head = h("tr", {}, plain("Compare", "unseen"), plain("Curve", "unseen"), heading({ key: "name", title: "name" }), columns.map(heading), plain("runs"), plain("updated"));
   return h("table", { className: "runs" }, h("thead", {}, head), h("tbody", {}, list.rows.flatMap(lines)));
-}
-
-// Name a row by the settings in its columns.
-export function describeRow(list, row) {
-  const parts = list.columns.flatMap(({ key, title }, k) => {
-    if (isMetric(key) || row.cells[k].length > 1 || row.cells[k][0] === "none") return [];
-    return /^\p{L}/u.test(row.cells[k][0]) ? row.cells[k] : `${title} = ${row.cells[k][0]}`;
-  });
-  return parts.join(", ") || row.name;
 }
 
 const runLink = (id, text) => h("a", { href: `#/runs/${id}`, title: text, "data-key": `link ${id}` }, text);

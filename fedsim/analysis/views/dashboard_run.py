@@ -1,0 +1,120 @@
+"""The page of one run: its latest numbers, and its charts."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+import numpy as np
+
+from fedsim.analysis.results.digits import choose_digits
+from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.outlines import read_means
+from fedsim.analysis.results.run_set import RecordedRun, RunSet
+from fedsim.analysis.results.variance import AVERAGED, WINDOW, is_estimate
+from fedsim.analysis.views.cells import CellText
+from fedsim.analysis.views.chart import Bars, MetricSubplot, Picture
+from fedsim.analysis.views.clients import build_client_panels
+from fedsim.analysis.views.dashboard import Drawing
+from fedsim.analysis.views.run import chart_graphs, chart_participation
+from fedsim.analysis.views.table import Table
+from fedsim.metrics.registry import get_display_name, get_metric_bounds, is_custom_metric
+from fedsim.metrics.tenths import AXIS, SUFFIX, is_tenth
+from fedsim.store.database import Store
+from fedsim.store.queries import read_latest_metric_values, read_metric_curves
+
+WITHOUT_CHART = re.compile(
+    r"virtual_s|client_updates|node_accuracy_(q..|median)|(client|personal|last_seen)_.+_(sd|[pq]\d+|seen|absent)"
+)
+"""These metrics are an axis or a band, or part of a chart about all clients."""
+_STATISTIC = re.compile(r"_(min|max|worst_decile|never_seen|held_out)$")
+_HEADLINES = (
+    "personal_accuracy_mean", "test_accuracy", "node_accuracy_mean", "test_loss", "distance", "consensus_distance",
+    "sampling_variance", "objective_tv", "dp_epsilon", "virtual_s", "client_updates", "cohort_size",
+)  # fmt: skip
+_PHASES = {
+    "choose_s": "choose", "send_s": "send", "train_s": "train (slowest worker)", "ship_s": "transfer and wait",
+    "step_s": "step", "record_s": "record", "evaluate_s": "evaluate", "save_s": "save", "probe_s": "probe",
+}  # fmt: skip
+
+
+def group_by_quantity(names: Collection[str]) -> dict[str, list[str]]:
+    """Return the metrics of each chart: the tags of one metric, or a mean and other statistics of the same values.
+
+    >>> group_by_quantity(["test_loss", "train_loss", "staleness_max", "staleness_mean"])
+    {'test_loss': ['test_loss'], 'train_loss': ['train_loss'], 'staleness_mean': ['staleness_mean', 'staleness_max']}
+    """
+    charts: dict[str, list[str]] = {}
+    for name in names:
+        mean = _STATISTIC.sub("_mean", name)
+        key = (mean if mean in names and not is_custom_metric(name) else name).partition(".")[0]
+        charts.setdefault(key, []).insert(0 if name in (key, f"{key}.this") else len(names), name)
+    return charts
+
+
+def chart_quantity(runs: RunSet, key: str, names: Sequence[str], style: int, drawing: Drawing) -> MetricSubplot | Bars:
+    """Return the chart of one entry of `group_by_quantity`. Its first curve has the style of the run's method."""
+    declaration, drawing = runs.define(names[0]), replace(drawing, is_scaled=False)
+    labels = [re.sub("^this$", "this run", name.partition(".")[2]) or runs.get_title(name) for name in names]
+    curves = {label: drawing.average(runs, runs.runs, name) for label, name in zip(labels, names, strict=True)}
+    if key.endswith(SUFFIX):
+        latest = {tag: float(value) for tag in sorted(curves, key=len) for value in curves[tag].mean[-1:]}
+        return Bars(declaration.display_name, latest, AXIS, ("at the latest evaluation",))
+    title, notes = declaration.display_name, [declaration.meaning.replace("`", "")]
+    if key.endswith("_mean") and len(names) > 1:
+        title = re.sub(r",? mean\b", "", title)
+    if is_estimate(declaration):
+        title = get_display_name(key) + ", unreliable" * ("unreliable" in title)
+    ends = [drawing.average(runs, runs.runs, key.removesuffix("mean") + q) for q in ("q10", "q90") if "_mean" in key]
+    if ends and all(len(end.mean) for end in ends):
+        low, high = (np.interp(curves[labels[0]].rounds, end.rounds, end.mean) for end in ends)
+        curves[labels[0]] = replace(curves[labels[0]], low=low, high=high)
+        notes.append("band: 10th to 90th percentile")
+    styles = {label: style + k for k, label in enumerate(curves)}
+    return replace(drawing.chart(runs, names[0], curves, styles, *notes), title=title)
+
+
+def chart_details(store: Store, results: Results) -> Iterator[Picture | Bars]:
+    """Yield the charts of a run's clients, and of where its time goes."""
+    row = results.runs.runs[0].row
+    # Summaries that were sent to a service can have any form.
+    with suppress(TypeError, LookupError, AttributeError, ValueError):
+        for chart in build_client_panels(results, "none"):
+            if not is_tenth(chart.metric):
+                yield replace(chart, in_percent=chart.metric == "share" or get_metric_bounds(chart.metric)[1] == 1)
+    if means := read_means(store, row, _PHASES):
+        times = {title: 1e3 * means[name] for name, title in _PHASES.items() if name in means}
+        yield Bars("time per phase of a round (ms)", times, notes=("mean over all rounds except the first",))
+    for graph in chart_graphs(store, {"clients": row}):
+        yield replace(graph, title="communication graph", notes=(f"{graph.title}; color: {graph.scale.label}",))
+    yield from chart_participation(store, {"": row})
+
+
+def tabulate_latest(store: Store, run: RecordedRun, charts: Collection[str], *, has_estimate: bool) -> Table:
+    """Return the latest values of the main metrics among `charts`, and the run's speed."""
+    row, privacy = run.row, run.get_summary_section("privacy")
+    wanted = [(row.run, name) for name in (*_HEADLINES, "dp_epsilon_mean") if name in charts]
+    latest = {name: value for (_, name), value in read_latest_metric_values(store, wanted).items()}
+    recent = read_metric_curves(store, {(row.run, n): row.round - WINDOW for n in ("round_s", "sampling_variance")})
+    means = {name: float(values.mean()) for (_, name), (_, values) in recent.items()}
+    notes = {"cohort_size": f"of {row.num_clients:,}"}
+    if has_estimate and "sampling_variance" in means:
+        latest["sampling_variance"], notes["sampling_variance"] = means["sampling_variance"], AVERAGED
+    clauses = [f"mean {latest.pop('dp_epsilon_mean'):.3g}"] if "dp_epsilon_mean" in latest else []
+    with suppress(KeyError, TypeError):
+        clauses.append(f"for {privacy['unit']}, delta {privacy['delta']}")
+        clauses += [f"not covered: {', '.join(privacy['not_covered'])}"] * bool(privacy["not_covered"])
+    notes["dp_epsilon"] = "; ".join(clauses)
+    cells = {}
+    for name, value in latest.items():
+        text = f"{value:,.0f}" if name in ("client_updates", "cohort_size") else choose_digits(value).format(value)
+        cells[name] = CellText(f"{100 * value:.1f} %" if "accuracy" in name else text, note=notes.get(name, ""))
+    missing = "consensus_distance" not in charts and run.get_summary_section("sampling_variance").get("missing")
+    reasons = {"sampling_variance": missing, "dp_epsilon": privacy.get("withheld")}
+    cells |= {name: CellText("none", note=str(reason)) for name, reason in reasons.items() if reason}
+    if (seconds := means.get("round_s", 0)) > 0:
+        left = f", {(row.rounds - row.round) * seconds / 60:,.1f} min left" * (row.status == "running")
+        cells["speed"] = CellText(choose_digits(1 / seconds).format(1 / seconds), note=f"rounds/s{left}")
+    return Table("", ("", ""), tuple((get_display_name(name), cell) for name, cell in cells.items()))

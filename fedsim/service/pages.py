@@ -1,0 +1,74 @@
+"""The charts of a run's page and of the page that compares runs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from fedsim.analysis.render.dashboard import render_chart, render_json
+from fedsim.analysis.results.facts import list_chart_caveats
+from fedsim.analysis.results.variance import is_estimate
+from fedsim.analysis.results.x_axis import get_metric_for_axis
+from fedsim.analysis.views import dashboard_run
+from fedsim.analysis.views.dashboard import AXES, Drawing
+from fedsim.metrics.declarations import select_metrics
+from fedsim.service.dashboard_live_updates import select_dashboard_metrics
+from fedsim.service.run_comparison import is_shown_in_percent, read_results, resolve_band
+from fedsim.store.database import Store
+
+
+def build_run_page(store: Store, run: str, drawing: Drawing) -> dict[str, Any]:
+    """Return a run's latest numbers and its charts."""
+    results = read_results(store, [run])
+    runs, (method,) = results.runs, results.methods.values()
+    shown = select_dashboard_metrics(store, run)
+    quantities = dashboard_run.group_by_quantity(shown)
+    keys = [key for key in quantities if not dashboard_run.WITHOUT_CHART.fullmatch(key)]
+    charts = []
+    for key in keys:
+        chart = dashboard_run.chart_quantity(runs, key, quantities[key], method.style, drawing)
+        charts.append(render_chart(chart, drawing.points) | {"metrics": quantities[key]})
+    has_estimate = any(map(is_estimate, shown.values()))
+    recorded = {"round", *runs.metrics}
+    return {
+        "method": method.name,
+        "latest": render_json(dashboard_run.tabulate_latest(store, runs.runs[0], shown, has_estimate=has_estimate)),
+        "charts": charts + [render_chart(c, drawing.points) for c in dashboard_run.chart_details(store, results)],
+        "axes": {x: title for x, (title, names) in AXES.items() if recorded & {*map(get_metric_for_axis, names)}},
+    }
+
+
+def build_compare_page(
+    store: Store, ids: Sequence[str], metrics: Sequence[str], drawing: Drawing, *, is_apart: bool
+) -> dict[str, Any]:
+    """Return a chart for each metric. Without `metrics`, the page is new: its study chooses them and the baseline."""
+    results = read_results(store, ids)
+    runs = results.runs
+    if not metrics:
+        planned = sorted(runs.runs, key=lambda run: (run.position, run.row.started))
+        results = read_results(store, [run.row.run for run in planned])
+    ranked = select_metrics(runs.metrics, "table", runs.define) or runs.metrics
+    ranked.sort(key=lambda name: not all(run.choose_metric(name) for run in runs.runs))
+    metrics = [name for name in dict.fromkeys(metrics) if name in runs.metrics] or ranked[:1]
+    drawing = replace(drawing, band=resolve_band(results, drawing.band))
+    lines, styles = {}, {}
+    for label, method in results.methods.items():
+        own = {method.name: [*results.drawn[label].values()]}
+        if is_apart:
+            own = {f"{method.name}, seed {run.seed} ({run.row.run[:4]})": [run] for run in results.groups[label]}
+        lines |= own
+        styles |= dict.fromkeys(own, method.style)
+    charts = []
+    for metric in metrics:
+        curves = {name: drawing.average(runs, seeds, metric) for name, seeds in lines.items()}
+        chart = drawing.chart(runs, metric, curves, styles, *list_chart_caveats({"": results}, metric))
+        charts.append(render_chart(replace(chart, in_percent=is_shown_in_percent(runs, metric)), drawing.points))
+    return {
+        "runs": [run.row.run for run in results.runs.runs],
+        "is_running": any(run.row.status == "running" for run in runs.runs),
+        "shown": metrics,
+        "metrics": [{"name": name, "title": runs.get_title(name)} for name in runs.metrics],
+        "charts": charts,
+        "axes": {x: title for x, (title, _) in AXES.items()},
+    }
