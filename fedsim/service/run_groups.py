@@ -7,6 +7,7 @@ values of some keys. Besides the keys of `RunSet`, there are `study`, `status` a
 from __future__ import annotations
 
 import operator
+import os
 import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
@@ -36,6 +37,7 @@ from fedsim.analysis.views.dashboard import Drawing
 from fedsim.analysis.views.run import chart_participation
 from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.metric import Metric
 from fedsim.metrics.registry import get_display_name, get_metric_bounds
 from fedsim.scenario.paper_names import format_setting
 from fedsim.service.run_comparison import MAX_SETTING_COLUMNS
@@ -92,14 +94,17 @@ class RunList:
         self._store, self._view = index.store, view
         known = index.read()
         self._matches = {known[match.run]: match for match in find_runs(index.store, view.search) if match.run in known}
-        self._studies = {run: match.group for run, match in self._matches.items()}
+        self._studies: dict[RecordedRun, str] = {}
+        for runs in _split(self._matches, lambda run: run.row.folder.rpartition(os.sep)[0]):
+            self._studies |= dict.fromkeys(runs, self._matches[runs[0]].group)
         self._all_repeats = RunSet.from_runs(index.store, self._matches).group_repeats()
         self._repeat_of = {run: number for number, runs in enumerate(self._all_repeats) for run in runs}
         self._runs = RunSet.from_runs(index.store, self._filter(list(self._matches)))
 
     def _get_value(self, run: RecordedRun, key: str) -> str:
-        own = {"study": self._studies[run], "status": run.row.status, "run": run.row.run}
-        return (own[key] if key in own else run.get_value(key)) or NO_VALUE
+        if key in ("status", "run", "name", "seed") and not (run.entry and key in run.entry.setting):
+            return str(run.seed if key == "seed" else getattr(run.row, key)) or NO_VALUE
+        return (self._studies[run] if key == "study" else run.get_value(key)) or NO_VALUE
 
     def _filter(self, runs: Runs) -> Runs:
         conditions = [parts.groups() for text in self._view.where if (parts := re.match(CONDITION, text))]
@@ -152,7 +157,7 @@ class RunList:
         last = {
             run: run.get_summary_section("final").get(name) if run.succeeded else None for run, name in names.items()
         }
-        if is_estimate(self._runs.define(metric)):
+        if is_estimate(self._define(metric)):
             return [
                 _build_cell([self._read_mean_estimate(run) for run in runs], is_fraction=False) for runs in averaged
             ]
@@ -179,6 +184,15 @@ class RunList:
             latest, lambda run: (run.row.strategy, run.row.round > 0, *run.settings, *run.get_summary_section("final"))
         )
         return RunSet.from_runs(self._store, (runs[0] for runs in kinds))
+
+    @cached_property
+    def _variance(self) -> Metric:
+        """Its title and direction depend on the server of each experiment."""
+        latest = (max(runs, key=lambda run: run.succeeded) for runs in self._repeats)
+        return RunSet.from_runs(self._store, latest).define(SAMPLING_VARIANCE)
+
+    def _define(self, metric: str) -> Metric:
+        return self._variance if metric == SAMPLING_VARIANCE else self._metric_sources.define(metric)
 
     def _choose_columns(self, table_metrics: Sequence[str]) -> list[str]:
         shown = [METHOD, *list_axes(self._sample.runs)]
@@ -285,7 +299,7 @@ class RunList:
             metric = column.removeprefix(METRIC_PREFIX)
             cells: Sequence[Any]
             if metric != column:
-                declaration = self._runs.define(metric) if metric == SAMPLING_VARIANCE else sources.define(metric)
+                declaration = self._define(metric)
                 titles.append(get_display_name(metric, declaration) + ", mean over rounds" * is_estimate(declaration))
                 cells = self._summarize(page, metric)
             else:
@@ -296,9 +310,7 @@ class RunList:
                 cells = [sorted({self._get_value(run, column) for run in runs}, key=sort_naturally) for runs in page]
             for row, cell in zip(rows, cells, strict=True):
                 row["cells"].append(cell)
-        metrics = {name: sources.define(name) for name in (*self._table_metrics, *sources.metrics)}
-        if SAMPLING_VARIANCE in metrics:  # Its title and direction depend on each run's server.
-            metrics[SAMPLING_VARIANCE] = self._runs.define(SAMPLING_VARIANCE)
+        metrics = {name: self._define(name) for name in (*self._table_metrics, *sources.metrics)}
         return {
             "num_runs": len(self._runs.runs),
             "num_rows": len(self._rows),

@@ -6,8 +6,9 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, reduce
 from itertools import islice
+from operator import ior
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -38,6 +39,8 @@ ALWAYS_COMPARED_KEYS = ("evaluate.personal_epochs", "evaluate.personal_lr", "eva
 MAX_YAML_LENGTH, MAX_YAML_NODES, MAX_YAML_DEPTH = 1_000_000, 20_000, 20
 SECTION_PATTERN = re.compile(r"^[a-z0-9_]+:.*\n(?:(?: .*)?\n)*", re.MULTILINE)
 """Matches a top-level section of a resolved scenario. Most sections repeat across runs, so parsing them is cached."""
+_OPTION_PATTERN = re.compile(r"^  [a-z0-9_]+:.*\n(?:  [ -].*\n)*", re.MULTILINE)
+_EMPTY = (": []\n", ": {}\n")
 MAX_CACHED_LENGTH = 20_000
 MAX_KEY_LENGTH = 200
 """The limits above bound the cost of parsing, because the service accepts scenario texts from untrusted senders."""
@@ -53,14 +56,25 @@ def flatten_yaml(scenario: str) -> dict[str, str]:
     if sections and "".join(sections) == scenario:
         if len(scenario) > MAX_CACHED_LENGTH:  # Parsing may stop at a limit, so put long sections last.
             return _flatten_yaml("".join(sorted(sections, key=len)))
-        parts = [_flatten_yaml_section(section) for section in sections]
+        parts = [*map(_flatten_yaml_section, sections)]
         if all(parts):
-            return {key: value for part in parts for key, value in part.items()}
+            return reduce(ior, parts, {})
     return _flatten_yaml(scenario)
 
 
 @lru_cache(maxsize=1000)
 def _flatten_yaml_section(text: str) -> dict[str, str]:
+    # A sweep has many versions of a section, which share most of their options.
+    head, _, body = text.partition("\n")
+    options = _OPTION_PATTERN.findall(body)
+    if len(options) > 1 and head.removesuffix(":").isidentifier() and "".join(options) == body:
+        parts = [
+            _flatten_yaml_section(f"{head}\n{one}")
+            for one in options
+            if not one.endswith(_EMPTY) or one.count("\n") > 1
+        ]
+        if all(parts):
+            return reduce(ior, parts, {})
     return _flatten_yaml(text)
 
 

@@ -50,6 +50,7 @@ from fedsim.store.queries import RunMetricKey, Series, list_metric_names, read_m
 METHOD = "strategy"
 NO_VALUE = "none"
 _PER_CLIENT_METRIC = re.compile(r"(client|cluster_client|personal|last_seen)_")
+_NAME_AND_SEED = re.compile(r"name: .*\n(?: .*\n)*seed: \d+\n(?=[a-z])")
 _IRRELEVANT_SECTIONS = IGNORED_SECTIONS - {"evaluate"}
 _IRRELEVANT_KEYS = ("evaluate.batch_size", "memory.tier")
 
@@ -58,7 +59,7 @@ Coordinates = tuple[str, ...]
 
 
 @cache
-def _list_later_defaults() -> frozenset[tuple[str, str]]:
+def list_later_defaults() -> frozenset[tuple[str, str]]:
     """Return the (option, value) pairs that an older release could not write, because it lacked the option."""
     later = (field for cls in list_config_classes(Scenario) for field in fields(cls) if field.metadata.get("later"))
     defaults = (
@@ -79,7 +80,20 @@ def _keep_if_relevant(setting: tuple[str, str]) -> tuple[str, str] | None:
 
 def _is_later_default(key: str, value: str) -> bool:
     names = key.split(".")
-    return any((".".join(names[start:]), value) in _list_later_defaults() for start in range(len(names)))
+    return any((".".join(names[start:]), value) in list_later_defaults() for start in range(len(names)))
+
+
+_format_setting = lru_cache(maxsize=2_000)(format_setting)
+
+
+def _parse_settings(scenario: str) -> tuple[dict[str, str], frozenset[tuple[str, str]]]:
+    """Return a scenario's values by key, and the relevant ones."""
+    flat = flatten_yaml(scenario)
+    settings = dict(zip(flat, map(_format_setting, flat.values()), strict=True))
+    return settings, frozenset(filter(None, map(_keep_if_relevant, settings.items())))
+
+
+_parse_shared_settings = lru_cache(maxsize=1_000)(_parse_settings)
 
 
 @dataclass(frozen=True, eq=False)
@@ -140,21 +154,32 @@ class RecordedRun:
         return str(self.client_evaluation.get("on"))
 
     @cached_property
-    def settings(self) -> dict[str, str]:
-        """The scenario's values as text by dotted key, and the hashes of the input files."""
-        settings = {key: format_setting(value) for key, value in flatten_yaml(self.row.scenario).items()}
+    def _parsed(self) -> tuple[dict[str, str], frozenset[tuple[str, str]]]:
+        # Without their first two keys, the seeds of an experiment have the same text.
+        head = _NAME_AND_SEED.match(self.row.scenario)
+        text = self.row.scenario[head.end() if head else 0 :]
+        settings, relevant = _parse_settings(text) if len(text) > MAX_CACHED_LENGTH else _parse_shared_settings(text)
+        own = {}
         if not settings and self.row.strategy:
-            settings = {"strategy.name": self.row.strategy, "run_name": self.row.name}
+            own = {"strategy.name": self.row.strategy, "run_name": self.row.name}
         with suppress(TypeError, KeyError, AttributeError):
             for file in self.row.summary.get("inputs", ()):
                 key = f"{file['key']}.sha256"
-                settings[key] = settings.get(key, "") + file["sha256"][:8]
-        return settings | {"name": self.row.name, "seed": str(self.seed)}
+                own[key] = own.get(key, settings.get(key, "")) + file["sha256"][:8]
+        if not own:
+            return settings, relevant
+        return settings | own, relevant.union(filter(None, map(_keep_if_relevant, own.items())))
 
     @cached_property
+    def settings(self) -> dict[str, str]:
+        """The scenario's values as text by dotted key, and the hashes of the input files."""
+        own = {"name": self.row.name, "seed": str(self.seed)}
+        return {**own, **self._parsed[0], **own}
+
+    @property
     def signature(self) -> frozenset[tuple[str, str]]:
         """The settings that repeats of one experiment share."""
-        return frozenset(filter(None, map(_keep_if_relevant, self.settings.items())))
+        return self._parsed[1]
 
     @cached_property
     def _method_parts(self) -> Mapping[str, MethodPart]:
@@ -406,15 +431,17 @@ class RunSet:
         """Group the runs that differ only in the seed, in the order of the runs."""
         groups: dict[Any, list[RecordedRun]] = {}
         # A run has the hashes of its inputs only when it ends. Until then, it joins the runs with its settings.
-        finished = {
-            frozenset(pair for pair in signature if not pair[0].endswith(".sha256")): signature
-            for signature in dict.fromkeys(run.signature for run in self.runs if run.row.summary)
-        }
+        finished = {}
+        if not all(run.row.summary for run in self.runs):
+            for signature in dict.fromkeys(run.signature for run in self.runs if run.row.summary):
+                finished[frozenset(pair for pair in signature if not pair[0].endswith(".sha256"))] = signature
         for run in self.runs:
             signature = run.signature if run.row.summary else finished.get(run.signature, run.signature)
             # A long scenario is only partly parsed, so its text must agree too.
-            sections = SECTION_PATTERN.findall(run.row.scenario) if len(run.row.scenario) > MAX_CACHED_LENGTH else ()
-            texts = (text for text in sections if text.partition(":")[0] not in IGNORED_SECTIONS)
+            texts = []
+            if len(run.row.scenario) > MAX_CACHED_LENGTH:
+                sections = SECTION_PATTERN.findall(run.row.scenario)
+                texts = [text for text in sections if text.partition(":")[0] not in IGNORED_SECTIONS]
             groups.setdefault((signature, *texts), []).append(run)
         return list(groups.values())
 
@@ -518,7 +545,7 @@ def _attach_plan_entries(rows: Sequence[RunRow]) -> Iterator[RecordedRun]:
     places: dict[str, dict[str, tuple[PlanEntry, int]]] = {}
     count = 0
     for row in rows:
-        study, name = os.path.split(row.folder)
+        study, _, name = row.folder.rpartition(os.sep)
         if row.folder and study not in places:
             plan = read_plan(Path(study))
             places[study] = {folder: (entry, count + k) for k, (folder, entry) in enumerate(plan.items())}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from typing import TYPE_CHECKING, Annotated
@@ -76,6 +77,7 @@ def _open_database(store: str) -> tuple[Store, bool]:
 
 def _serve_until_signal(app: FastAPI, host: str, port: int, description: str) -> None:
     """Start the dashboard's web server, print its address, and serve requests until a stop signal such as Ctrl-C."""
+    from fedsim.analysis.results.run_set import list_later_defaults
     from fedsim.core import ScenarioError
     from fedsim.service.http_server import Server, open_listening_socket
 
@@ -84,6 +86,9 @@ def _serve_until_signal(app: FastAPI, host: str, port: int, description: str) ->
     except OSError as error:
         reason = error.strerror or str(error)
         raise ScenarioError(f"--host {host} --port {port}: cannot listen on this address: {reason}") from error
+    # This imports every config class. Once frozen, the modules are not scanned again while thousands of runs are read.
+    list_later_defaults()
+    gc.freeze()
     with listener:
         shown = f"[{host}]" if ":" in host else host
         typer.echo(f"serving {description} at http://{shown}:{listener.getsockname()[1]}/ (press Ctrl-C to stop)")
