@@ -1,14 +1,18 @@
 """Take screenshots of every dashboard page and report, at two widths and in both themes, for visual review.
 
-    python -m benchmarks.screens FOLDER [--docs]
+    python -m benchmarks.screens FOLDER [--docs] [--store DATABASE]
 
 It first runs a small comparison, a gossip run and a sweep. `--docs` adds every page of the documentation site. It
 reports pages that overflow the window, request anything from another machine, or log errors.
+
+`--store` shows the dashboard of a finished comparison instead, and also writes the pictures of the README and the
+manual, `page-*.png`. Those in docs/figures are of `fedsim compare scenarios/first-comparison.yaml`.
 """
 
 from __future__ import annotations
 
 import argparse
+import io
 import os
 import shlex
 import subprocess
@@ -21,11 +25,13 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Literal, cast
 
+from PIL import Image
 from playwright.sync_api import Browser, Page, sync_playwright
 
 from fedsim.cli import main as fedsim
 from fedsim.service.app import create_app
 from fedsim.service.http_server import Server, open_listening_socket
+from fedsim.service.trials import Trials
 from fedsim.store.database import Store
 
 ROOT = Path(__file__).parents[1]
@@ -107,16 +113,55 @@ def shoot(browser: Browser, pages: dict[str, tuple[str, str]], out: Path) -> Non
             page.close()
 
 
+def shoot_study(browser: Browser, store: Store, out: Path) -> None:
+    """Save every page of a study in both themes, and the top of each as a small picture."""
+    rows = sorted(store.runs(), key=lambda row: row.started)
+    compared = "&".join(f"run={row.run}" for row in rows)
+    pages = {
+        "study": ("", ".runs"),
+        "compare": (f"compare?{compared}&metric=test_accuracy&metric=sampling_variance", "#results"),
+        "run": (f"runs/{rows[-1].run}", ".panel"),
+        **{f"trials-{study}": (f"?trials={study}", ".runs") for study in Trials(store).list_studies()},
+    }
+    drawn = "() => [...document.querySelectorAll('.panel')].every((card) => card.querySelector('.xtick, .point'))"
+    with live(store) as address, browser.new_page(viewport={"width": WIDTHS[0], "height": 860}) as page:
+        page.set_default_timeout(120_000)
+        problems = faults(page)
+        for name, (place, last) in pages.items():
+            page.goto(f"{address}/#/nowhere")
+            page.get_by_text("no such page").wait_for()
+            page.goto(f"{address}/#/{place}")
+            page.wait_for_selector(".panel")
+            for theme in THEMES:
+                page.emulate_media(color_scheme=theme)
+                page.wait_for_selector(f"[data-theme={theme}] {last}")
+                page.wait_for_function(drawn)
+                page.wait_for_timeout(400)
+                png = page.screenshot(path=out / f"{name}-{theme}.png", full_page=True)
+                box = page.locator(last).first.bounding_box()
+                if theme == "light" and box:
+                    top = Image.open(io.BytesIO(png)).crop((0, 0, WIDTHS[0], int(box["y"] + box["height"]) + 12))
+                    top.convert("RGB").quantize(256, Image.Quantize.MAXCOVERAGE, 2).save(
+                        out / f"page-{name}.png", optimize=True
+                    )
+        print(*problems, sep="\n")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("out", type=Path)
     parser.add_argument("--docs", action="store_true")
+    parser.add_argument("--store", type=os.path.abspath)
     given = parser.parse_args()
     out = given.out.absolute()
     out.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as folder, sync_playwright() as playwright:
         os.chdir(folder)
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=CHROMIUM_OPTIONS)
+        if given.store:
+            with Store(given.store, create=False) as store:
+                shoot_study(browser, store, out)
+            return
         for command in SETUP_COMMANDS:
             assert fedsim(shlex.split(command)) == 0, command
         written = {path.stem: path.name for path in Path().glob("*.html")} | {

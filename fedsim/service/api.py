@@ -5,6 +5,7 @@ import io
 import threading
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Depends, HTTPException, Query, Request, Response
@@ -28,12 +29,14 @@ from fedsim.service.errors import API_ERRORS, FORBIDDEN_ERROR, NOT_FOUND_ERROR, 
 from fedsim.service.run_event_schemas import EventBatch
 from fedsim.service.run_groups import MAX_COMPARED_RUNS
 from fedsim.service.run_index import RunIndex
+from fedsim.service.trials import Trials
 from fedsim.store import queries
 from fedsim.store.database import Store
 from fedsim.store.run_ownership import RunOwnershipError
 from fedsim.store.search import RunFilter
 
 MAX_STREAMS = 100
+_NO_RUN = "there is no run with this id; GET /api/runs lists the runs"
 
 Points = Annotated[int, Query(ge=4, le=2_000, description="Maximum number of points per curve")]
 Name = Annotated[str, StringConstraints(max_length=300, pattern=r"^[^\x00]*$")]
@@ -42,6 +45,8 @@ Band = Annotated[
     Literal["ci", "sd", "range", "none", "auto"],
     Query(description="The band over seeds; auto is range below four seeds, else ci"),
 ]
+Smooth = Annotated[int, Query(ge=1, le=10**9, description="The number of rounds in a moving average")]
+Study = Annotated[Name, Query(description="A name from /api/trials; shows that study's tuning trials")]
 RoundNumber = Annotated[int, Query(ge=0, le=10**9)]
 
 
@@ -59,15 +64,39 @@ class ServiceState:
     closing: threading.Event = field(default_factory=threading.Event)
     stream_slots: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(MAX_STREAMS))
 
+    @cached_property
+    def trials(self) -> Trials:
+        """The databases of the studies' tuning trials."""
+        return Trials(self.store)
+
+    def find_store(self, *runs: str) -> Store:
+        """Return the database that has one of these runs or trials. Raises HTTPException 404 if there is none."""
+        # Check the ids first, because PostgreSQL raises an error on a NUL character.
+        valid = [run for run in runs if len(run) <= 64 and "\0" not in run and run.isascii()]
+        if any(queries.read_run_status(self.store, run) for run in valid):
+            return self.store
+        if store := self.trials.find_store(valid):
+            return store
+        raise HTTPException(404, _NO_RUN)
+
+    def find_compared(self, runs: list[str]) -> tuple[Store, list[str]]:
+        """Return the database that has all these runs, and their ids in order, once each."""
+        store, ids = self.find_store(*runs), [*dict.fromkeys(runs)]
+        if any("\0" in run or not queries.read_run_status(store, run) for run in ids):
+            raise HTTPException(404, _NO_RUN)
+        return store, ids
+
+    def find_trials(self, study: str) -> RunIndex:
+        """Return a study's trials. Raises HTTPException 404 if it has none."""
+        if index := self.trials.find_study(study):
+            return index
+        raise HTTPException(404, "there are no readable trials of this study; GET /api/trials lists the studies")
+
     def read_run(self, run: str) -> dict[str, Any]:
         """Return a run's details. Raises HTTPException 404 if the id is unknown or malformed."""
-        # Check the id first, because PostgreSQL raises an error on a NUL character.
-        details = (
-            queries.read_run_details(self.store, run) if len(run) <= 64 and "\0" not in run and run.isascii() else None
-        )
-        if details is None:
-            raise HTTPException(404, "there is no run with this id; GET /api/runs lists the runs")
-        return details
+        if details := queries.read_run_details(self.find_store(run), run):
+            return details
+        raise HTTPException(404, _NO_RUN)
 
     def reserve_event_stream_slot(self, source: AsyncIterator[ServerSentEvent]) -> AsyncIterator[ServerSentEvent]:
         """Count a live-update stream (server-sent events) against the server's limit on open streams, until it ends.
@@ -164,12 +193,9 @@ def _add_multi_run_routes(router: APIRouter, state: ServiceState) -> None:
 
         Non-finite values are null. Differences are relative to the first group and paired by seed.
         """
-        # Remove duplicates but keep the order, because the first group is the baseline.
-        ids = [state.read_run(run_id)["id"] for run_id in dict.fromkeys(run)]
+        store, ids = state.find_compared(run)
         return JSONResponse(
-            run_comparison.build_comparison_data(
-                state.store, ids, _remove_nul_characters(metric) or "", x, points, band
-            )
+            run_comparison.build_comparison_data(store, ids, _remove_nul_characters(metric) or "", x, points, band)
         )
 
     @router.get("/table", responses=NOT_FOUND_ERROR)
@@ -177,15 +203,15 @@ def _add_multi_run_routes(router: APIRouter, state: ServiceState) -> None:
         run: Annotated[
             list[str], Query(min_length=1, max_length=MAX_COMPARED_RUNS, description="Run ids; repeat for each")
         ],
-        metric: Annotated[str, Query(max_length=200)] = "test_accuracy",
+        metric: Annotated[tuple[str, ...], Query(max_length=100, description="Repeat for each")] = ("test_accuracy",),
         spread: Literal["sd", "ci", "none"] = "sd",
         rank: Annotated[bool, Query(description="Add each method's mean rank")] = False,
     ) -> dict[str, Any]:
         """Tabulate runs as `fedsim table` does, with LaTeX, Markdown and CSV. The first run is of the baseline."""
-        ids = [state.read_run(run_id)["id"] for run_id in dict.fromkeys(run)]
-        name = _remove_nul_characters(metric) or ""
+        store, ids = state.find_compared(run)
+        names = [name.replace("\0", "") for name in metric]
         try:
-            return run_comparison.build_main_table(state.store, ids, name, spread, rank=rank)
+            return run_comparison.build_main_table(store, ids, names, spread, state.trials, rank=rank)
         except ScenarioError as error:
             raise HTTPException(400, str(error)) from error
 
@@ -229,25 +255,33 @@ def _add_group_routes(router: APIRouter, state: ServiceState) -> None:
         sort: Annotated[Name, Query(description="A key or metric:NAME, after a minus for descending order")] = "",
         limit: Annotated[int, Query(ge=1, le=500)] = 50,
         offset: Annotated[int, Query(ge=0, le=10**9)] = 0,
+        trials: Study = "",
     ) -> run_groups.RunList:
         search = RunFilter(text, status=status, tag=tag or None)
-        return run_groups.RunList(index, run_groups.ListView(search, where, by, column, sort, offset, limit))
+        view = run_groups.ListView(search, where, by, column, sort, offset, limit)
+        return run_groups.RunList(state.find_trials(trials) if trials else index, view)
 
-    @router.get("/groups")
+    @router.get("/trials")
+    def studies() -> list[str]:
+        """List the studies whose tuning trials have a database of their own. A trial's id works like a run's."""
+        return state.trials.list_studies()
+
+    @router.get("/groups", responses=NOT_FOUND_ERROR)
     def groups(rows: Annotated[run_groups.RunList, Depends(read_list)]) -> Response:
         """List groups of runs, with the mean and the standard deviation of the runs' last values."""
         return JSONResponse(rows.to_json())
 
-    @router.get("/groups/charts")
+    @router.get("/groups/charts", responses=NOT_FOUND_ERROR)
     def group_charts(
         rows: Annotated[run_groups.RunList, Depends(read_list)],
         pick: Annotated[tuple[Name, ...], Query(max_length=500, description="A run of each group to draw")] = (),
         y: Name = "",
         variance: Name = "",
         clients: Name = "",
+        smooth: Smooth = 1,
     ) -> Response:
         """Return the list's charts: of the metrics `y` and `variance`, and of who took part in the run `clients`."""
-        return JSONResponse(rows.draw(pick, y, variance, clients, Drawing()))
+        return JSONResponse(rows.draw(pick, y, variance, clients, Drawing(smooth=smooth)))
 
     @router.get("/groups/curves")
     def group_curves(
@@ -274,19 +308,22 @@ def _add_page_routes(router: APIRouter, state: ServiceState) -> None:
         x: run_comparison.Axis = "round",
         band: Band = "auto",
         seeds: Literal["averaged", "apart"] = "averaged",
+        smooth: Smooth = 1,
     ) -> Response:
         """Return the charts that compare runs. Unknown runs are left out, unless all are unknown."""
-        if not state.store.runs(run):
-            state.read_run(run[0])
-        return JSONResponse(
-            pages.build_compare_page(state.store, run, metric, Drawing(x, band), is_apart=seeds == "apart")
-        )
+        store = state.find_store(*run)
+        page = pages.build_compare_page(store, run, metric, Drawing(x, band, smooth), is_apart=seeds == "apart")
+        return JSONResponse(page | {"are_trials": store is not state.store})
 
     @router.get("/runs/{run}/charts", responses=NOT_FOUND_ERROR)
-    def run_charts(run: str, x: run_comparison.Axis = "round") -> Response:
+    def run_charts(
+        run: str,
+        metric: Annotated[tuple[Name, ...], Query(max_length=500)] = (),
+        x: run_comparison.Axis = "round",
+        smooth: Smooth = 1,
+    ) -> Response:
         """Return the charts of a run's page, and its latest numbers."""
-        state.read_run(run)
-        return JSONResponse(pages.build_run_page(state.store, run, Drawing(x)))
+        return JSONResponse(pages.build_run_page(state.find_store(run), run, Drawing(x, smooth=smooth), metric))
 
 
 def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:
@@ -297,7 +334,7 @@ def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:
         return {
             **details,
             "summary": to_json_types(details["summary"]),
-            "metrics": queries.list_metric_names(state.store, run),
+            "metrics": queries.list_metric_names(state.find_store(run), run),
         }
 
     @router.get(
@@ -320,27 +357,25 @@ def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:
         Round 0 is the initial model. A round's evaluation may be stored later than the round, so overlap requests when
         polling.
         """
-        state.read_run(run)
-        return JSONResponse(queries.read_round_metrics(state.store, run, since, limit))
+        return JSONResponse(queries.read_round_metrics(state.find_store(run), run, since, limit))
 
     @router.get("/runs/{run}/series", responses=NOT_FOUND_ERROR)
     def series(
         run: str, metric: Annotated[list[str], Query(max_length=100)], points: Points = 400
     ) -> dict[str, dict[str, Any]]:
         """Return a run's curves by metric. Downsampling keeps the extremes and the last point."""
-        state.read_run(run)
+        store = state.find_store(run)
         return {
             name: downsample_metric_curve(curve, points)
-            for row in state.store.runs([run])
+            for row in store.runs([run])
             for name in (name.replace("\0", "") for name in metric)
-            for curve in read_outlines(state.store, [(row, name)], points).values()
+            for curve in read_outlines(store, [(row, name)], points).values()
         }
 
     @router.get("/runs/{run}/notices", responses=NOT_FOUND_ERROR)
     def notices(run: str, limit: Annotated[int, Query(ge=1, le=10_000)] = 1_000) -> list[dict[str, Any]]:
         """Return the run's notices (crashes, retries, rollbacks), oldest first."""
-        state.read_run(run)
-        return state.store.notices(run)[-limit:]
+        return state.find_store(run).notices(run)[-limit:]
 
     @router.get(
         "/runs/{run}/rounds.csv",
@@ -349,9 +384,10 @@ def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:
     )
     def table(run: str) -> Response:
         """Return all metrics as CSV with the columns run, round, metric and value."""
-        state.read_run(run)
         headers = {"content-disposition": f'attachment; filename="{run}.csv"'}
-        return StreamingResponse(_stream_csv(state.store, run), media_type="text/csv; charset=utf-8", headers=headers)
+        return StreamingResponse(
+            _stream_csv(state.find_store(run), run), media_type="text/csv; charset=utf-8", headers=headers
+        )
 
 
 def _add_client_statistics_routes(router: APIRouter, state: ServiceState) -> None:
@@ -362,19 +398,19 @@ def _add_client_statistics_routes(router: APIRouter, state: ServiceState) -> Non
         limit: Annotated[int, Query(ge=1, le=10_000)] = 1_000,
     ) -> dict[str, Any]:
         """Return each client's participation count, last round and failure count."""
-        return summarize_client_participation(state.store, run, state.read_run(run)["num_clients"], offset, limit)
+        return summarize_client_participation(
+            state.find_store(run), run, state.read_run(run)["num_clients"], offset, limit
+        )
 
     @router.get("/runs/{run}/client-scores", responses=NOT_FOUND_ERROR)
     def client_scores(run: str) -> dict[str, Any]:
         """Return curves of the latest per-client evaluation: by percentile, participation probability and absence."""
-        state.read_run(run)
-        return build_client_score_plot_data(state.store, run)
+        return build_client_score_plot_data(state.find_store(run), run)
 
     @router.get("/runs/{run}/graph", responses=NOT_FOUND_ERROR)
     def graph(run: str) -> ClientGraph | None:
         """Return a gossip run's communication graph with each client's latest score, or null above 200 clients."""
-        state.read_run(run)
-        return read_client_graph(state.store, run)
+        return read_client_graph(state.find_store(run), run)
 
     @router.get("/runs/{run}/participation", responses=NOT_FOUND_ERROR)
     def participation(
@@ -386,23 +422,31 @@ def _add_client_statistics_routes(router: APIRouter, state: ServiceState) -> Non
     ) -> dict[str, Any]:
         """Return participation rates, averaged over blocks of clients and rounds."""
         count = state.read_run(run)["num_clients"]
-        return compute_participation_grid(state.store, run, count, first=first, last=last, rows=rows, columns=columns)
+        return compute_participation_grid(
+            state.find_store(run), run, count, first=first, last=last, rows=rows, columns=columns
+        )
 
 
 def _add_live_update_routes(router: APIRouter, state: ServiceState) -> None:
     # These dependencies run before the stream starts, so they can still respond with 404 or 503.
     def open_run_stream(run: str) -> AsyncIterator[ServerSentEvent]:
-        state.read_run(run)
         return state.reserve_event_stream_slot(
-            dashboard_live_updates.stream_run_changes(state.store, run, 400, state.poll_s, state.closing.is_set)
+            dashboard_live_updates.stream_run_changes(
+                state.find_store(run), run, 400, state.poll_s, state.closing.is_set
+            )
         )
 
-    def open_list_stream() -> AsyncIterator[ServerSentEvent]:
+    def open_list_stream(trials: Study = "") -> AsyncIterator[ServerSentEvent]:
+        store = state.find_trials(trials).store if trials else state.store
         return state.reserve_event_stream_slot(
-            dashboard_live_updates.stream_run_list_changes(state.store, state.poll_s, state.closing.is_set)
+            dashboard_live_updates.stream_run_list_changes(store, state.poll_s, state.closing.is_set)
         )
 
-    @router.get("/stream", responses=declare_error_responses_as_json(API_ERRORS), response_class=EventSourceResponse)
+    @router.get(
+        "/stream",
+        responses=declare_error_responses_as_json({**API_ERRORS, **NOT_FOUND_ERROR}),
+        response_class=EventSourceResponse,
+    )
     async def stream(
         source: Annotated[AsyncIterator[ServerSentEvent], Depends(open_list_stream)],
     ) -> AsyncIterator[ServerSentEvent]:

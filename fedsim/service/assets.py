@@ -17,7 +17,7 @@ from fedsim.analysis.render.palette import build_style_sheet
 MEDIA_TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 DASHBOARD_FILES = (
     "index.html", "style.css", "icon.svg", "main.js", "dom.js", "format.js", "charts.js", "list.js", "run.js",
-    "panels.js", "compare.js", "results.js", "list_controls.js", "list_table.js", "list_charts.js",
+    "panels.js", "compare.js", "results.js", "list_controls.js", "list_table.js", "list_charts.js", "controls.js",
 )  # fmt: skip
 
 

@@ -11,20 +11,24 @@ from fedsim.analysis.results.facts import list_chart_caveats
 from fedsim.analysis.results.variance import is_estimate
 from fedsim.analysis.results.x_axis import get_metric_for_axis
 from fedsim.analysis.views import dashboard_run
-from fedsim.analysis.views.dashboard import AXES, Drawing
+from fedsim.analysis.views.dashboard import AXES, Drawing, list_choices, list_windows
 from fedsim.metrics.declarations import select_metrics
-from fedsim.service.dashboard_live_updates import select_dashboard_metrics
+from fedsim.service.dashboard_live_updates import MAX_TAGGED, select_dashboard_metrics
 from fedsim.service.run_comparison import is_shown_in_percent, read_results, resolve_band
 from fedsim.store.database import Store
 
 
-def build_run_page(store: Store, run: str, drawing: Drawing) -> dict[str, Any]:
-    """Return a run's latest numbers and its charts."""
+def build_run_page(store: Store, run: str, drawing: Drawing, metrics: Sequence[str] = ()) -> dict[str, Any]:
+    """Return a run's latest numbers and its charts: those of `metrics`, or else those that declare one."""
     results = read_results(store, [run])
     runs, (method,) = results.runs, results.methods.values()
     shown = select_dashboard_metrics(store, run)
-    quantities = dashboard_run.group_by_quantity(shown)
-    keys = [key for key in quantities if not dashboard_run.WITHOUT_CHART.fullmatch(key)]
+    valid = [name for name in runs.metrics if runs.runs[0].choose_metric(name, any_data=True) == name]
+    quantities = {
+        key: names[:MAX_TAGGED] for key, names in dashboard_run.group_by_quantity(dict.fromkeys(valid)).items()
+    }
+    declared = [key for key in dashboard_run.group_by_quantity(shown) if not dashboard_run.WITHOUT_CHART.fullmatch(key)]
+    keys = [key for key in dict.fromkeys(metrics or declared) if key in quantities]
     charts = []
     for key in keys:
         chart = dashboard_run.chart_quantity(runs, key, quantities[key], method.style, drawing)
@@ -33,6 +37,9 @@ def build_run_page(store: Store, run: str, drawing: Drawing) -> dict[str, Any]:
     recorded = {"round", *runs.metrics}
     return {
         "method": method.name,
+        "shown": keys,
+        "metrics": list_choices({key: runs.define(names[0]).display_name for key, names in quantities.items()}),
+        "windows": list_windows(runs),
         "latest": render_json(dashboard_run.tabulate_latest(store, runs.runs[0], shown, has_estimate=has_estimate)),
         "charts": charts + [render_chart(c, drawing.points) for c in dashboard_run.chart_details(store, results)],
         "axes": {x: title for x, (title, names) in AXES.items() if recorded & {*map(get_metric_for_axis, names)}},
@@ -68,7 +75,8 @@ def build_compare_page(
         "runs": [run.row.run for run in results.runs.runs],
         "is_running": any(run.row.status == "running" for run in runs.runs),
         "shown": metrics,
-        "metrics": [{"name": name, "title": runs.get_title(name)} for name in runs.metrics],
+        "metrics": list_choices({name: runs.get_title(name) for name in runs.metrics}),
+        "windows": list_windows(runs),
         "charts": charts,
         "axes": {x: title for x, (title, _) in AXES.items()},
     }

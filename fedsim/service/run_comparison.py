@@ -24,6 +24,7 @@ from fedsim.analysis.views.dashboard import AXES
 from fedsim.analysis.views.main_table import tabulate
 from fedsim.analysis.views.tuning import list_preparations
 from fedsim.service.run_index import IDS_PER_QUERY
+from fedsim.service.trials import Trials
 from fedsim.store.database import Store
 from fedsim.store.queries import finite_or_none
 
@@ -114,15 +115,18 @@ def is_shown_in_percent(runs: RunSet, metric: str) -> bool:
     return is_fraction(metric, (float(np.abs(values).max()) for values in curves))
 
 
-def build_main_table(store: Store, ids: Sequence[str], metric: str, spread: str, *, rank: bool) -> dict[str, Any]:
+def build_main_table(
+    store: Store, ids: Sequence[str], metrics: Sequence[str], spread: str, trials: Trials, *, rank: bool
+) -> dict[str, Any]:
     """Return the table that `fedsim table` makes of these runs. The first run's method is the baseline."""
     runs = RunSet(store, store.runs(ids))
-    if not runs.has_metric(metric):
+    metrics = [*filter(runs.has_metric, dict.fromkeys(metrics))]
+    if not metrics:
         exports = dict.fromkeys(("latex", "markdown", "csv"), "")
         return {"row_titles": [], "header": [], "rows": [], "notes": ["These runs have no such values yet."], **exports}
     first = next(run for run in runs.runs if run.row.run == ids[0])
-    percent = is_shown_in_percent(runs, metric)
-    options = TableOptions(metrics=[metric], spread=spread, percent=percent, rank=rank, baseline=first.name_method())
+    percent = any(is_shown_in_percent(runs, metric) for metric in metrics)
+    options = TableOptions(metrics=metrics, spread=spread, percent=percent, rank=rank, baseline=first.name_method())
     main = build_table(runs, options)
     view = tabulate(main)
     table = render_json(view) | {name: FORMATS[name](main) for name in ("latex", "markdown", "csv")}
@@ -133,8 +137,11 @@ def build_main_table(store: Store, ids: Sequence[str], metric: str, spread: str,
         tuning["methods"] = [{"cells": cells, "trials": one.trials} for cells, one in rows]
         table["tuning"] = tuning
         # Trials have a database of their own, unless the scenario names one for all runs.
-        trials = [run for method in tuning["methods"] for trial in method["trials"] for run in trial["runs"]]
-        tuning["stored"] = [row.run for row in store.runs(trials[:IDS_PER_QUERY])]
+        tuning["stored"] = []
+        for method in tuning["methods"]:
+            tried = [run for trial in method["trials"] for run in trial["runs"]][:IDS_PER_QUERY]
+            found = store.runs(tried) or (trials.find_store(tried) or store).runs(tried)
+            tuning["stored"] += [row.run for row in found]
         tuned = (run for run in runs.runs if run.entry and run.entry.preparation and run.entry.preparation.trials)
         folders = sorted({str(Path(run.row.folder).parent / "tuning") for run in tuned})
         tuning["commands"] = [f"fedsim serve --store {quote(folder)}" for folder in folders if not tuning["stored"]]

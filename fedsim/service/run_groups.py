@@ -33,7 +33,7 @@ from fedsim.analysis.results.run_set import (
 )
 from fedsim.analysis.results.variance import AVERAGED, is_estimate
 from fedsim.analysis.views.chart import HeatMap, Picture
-from fedsim.analysis.views.dashboard import Drawing
+from fedsim.analysis.views.dashboard import Drawing, list_windows, name_group
 from fedsim.analysis.views.run import chart_participation
 from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -288,7 +288,10 @@ class RunList:
             shown.append(run.row.run)
             charts += chart_participation(self._store, {"": run.row}) or [HeatMap("", np.zeros((0, 0)), [], [])]
         content = {"shown": shown, "styles": by_run, "runs": [(run.row.run, title) for run, title in titles.items()]}
-        return content | {"charts": [render_chart(chart, drawing.points) for chart in charts]}
+        return content | {
+            "windows": list_windows(drawn),
+            "charts": [render_chart(chart, drawing.points) for chart in charts],
+        }
 
     def to_json(self) -> dict[str, Any]:
         """Return a page of rows, and the settings and metrics that a view can choose from."""
@@ -319,7 +322,7 @@ class RunList:
             "settings": self._list_settings(),
             "metrics": [
                 {"name": name, "title": get_display_name(name, metric), "better": metric.better}
-                | {"percent": metric.most == 1}
+                | {"percent": metric.most == 1, "group": name_group(name)}
                 | ({"averaged": AVERAGED} if is_estimate(metric) else {})
                 for name, metric in metrics.items()
             ],

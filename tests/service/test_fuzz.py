@@ -29,13 +29,13 @@ OPERATIONS = [
     "GET /api/runs/{run}/clients", "GET /api/runs/{run}/graph",
     "GET /api/runs/{run}/notices", "GET /api/runs/{run}/participation", "GET /api/runs/{run}/rounds",
     "GET /api/runs/{run}/rounds.csv", "GET /api/runs/{run}/scenario", "GET /api/runs/{run}/series", "GET /api/table",
-    "GET /healthz", "GET /metrics", "POST /api/events",
+    "GET /api/trials", "GET /healthz", "GET /metrics", "POST /api/events",
 ]  # fmt: skip
 
 
 WITHOUT_INVALID_INPUTS = {
     "GET /api/runs/{run}", "GET /api/runs/{run}/rounds.csv", "GET /api/runs/{run}/scenario", "GET /healthz",
-    "GET /metrics", "GET /api/runs/{run}/client-scores", "GET /api/runs/{run}/graph",
+    "GET /metrics", "GET /api/runs/{run}/client-scores", "GET /api/runs/{run}/graph", "GET /api/trials",
 }  # fmt: skip
 """These operations take no input or accept any text, so no request can violate their schema."""
 VALID, INVALID = schemathesis.GenerationMode.POSITIVE, schemathesis.GenerationMode.NEGATIVE

@@ -77,6 +77,13 @@ def test_blocks_follow_a_late_value_and_a_rollback(long):
     assert [*outline(long, 4)] == [1, 499, 500, 1_799]
 
 
+def test_smoothing_averages_whole_blocks(long):
+    rounds, means = outlines.read_moving_average(long, *long.runs(["a"]), "train_loss", 1_000, is_scaled=False)
+    assert rounds.tolist() == [*range(499, 3_000, 500), 3_200]
+    expected = [VALUES[np.isfinite(VALUES) & np.isin(ROUNDS // 500, (k - 1, k))].mean() for k in range(7)]
+    assert means == pytest.approx(expected)
+
+
 def test_participants_are_sampled_evenly(long, monkeypatch):
     monkeypatch.setattr(participation, "MAX_QUERY_ROUNDS", 500)
     record = participation.read_participants(long, "a", 4, 1, 10**9)

@@ -372,6 +372,39 @@ def test_seeds_become_a_band_and_differences_are_paired(page: Page, site: str, s
     expect(page.locator("#differences tbody tr")).to_have_count(1)
 
 
+def test_metrics_are_found_added_and_smoothed(page, site, shoot):
+    page.goto(f"{site}/#/compare?run=fedavg-1&run=fedstale-1")
+    page.get_by_role("button", name="Metrics").click()
+    expect(page.locator("legend")).to_have_text(["Learning", "Time", "Traffic"])
+    page.keyboard.type("LOSS train")
+    expect(page.locator(".checklist :is(legend, label):visible")).to_have_text(["Learning", "train loss"])
+    page.get_by_role("checkbox", name="train loss").check()
+    expect(page.locator(".compared h2")).to_have_text(["Test accuracy", "Train loss"])
+    expect(page.locator("#results tbody td")).to_have_count(4)
+    expect(page.locator("[id^=differences]")).to_have_count(2)
+    shoot("metrics")
+    page.get_by_label("Smoothing").press("End")
+    losses = [event.values["train_loss"] for event in rounds("", 71, 120) if isinstance(event, RoundDone)]
+    last = "document.querySelectorAll('.plot.js-plotly-plot')[1]?.data[0].y.at(-1)"
+    page.wait_for_function(f"() => Math.abs({last} - {np.mean(losses)}) < 1e-12")
+    bookmark = page.url
+    page.goto(f"{site}/#/nowhere")
+    page.goto(bookmark)
+    expect(page.locator(".compared .hint")).to_contain_text(["50-round mean"] * 2)
+
+
+def test_no_axis_of_a_share_passes_100_percent(page, site, site_store):
+    run, everyone = add_run(site_store, 0), {"participants": np.arange(CLIENTS)}
+    values = {"test_accuracy": 1.0, "isolated_fraction": 0.0, "group_weight.all": 1.0}
+    site_store.write([RoundDone(run=run, round=r, values=values, vectors=everyone) for r in range(1, 6)])
+    page.goto(f"{site}/#/runs/{run}")
+    expect(page.locator(".scatterlayer .trace, .heatmaplayer image")).to_have_count(4)
+    expect(page.locator(".colorbar")).to_contain_text("100%")
+    ticks = [text for text in page.locator(".plot text").all_text_contents() if text.endswith("%")]
+    assert ticks.count("100%") == 4
+    assert all(0 <= float(text[:-1]) <= 100 for text in ticks)
+
+
 def test_dark_mode_is_a_button_and_is_remembered(page: Page, site: str, shoot: Callable[[str], None]) -> None:
     page.goto(f"{site}/#/runs/fedstale-1")
     page.wait_for_selector(".scatterlayer .trace")

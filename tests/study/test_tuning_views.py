@@ -2,11 +2,9 @@
 
 import io
 import json
-import shlex
 import shutil
 import subprocess
 from contextlib import redirect_stdout
-from pathlib import Path
 
 import pytest
 from matplotlib.image import imread
@@ -107,16 +105,15 @@ def test_latex_tables_compile(tuned, tmp_path):
     subprocess.check_output(["pdflatex", "-interaction=nonstopmode", "-halt-on-error", "paper.tex"], cwd=tmp_path)
 
 
-def test_dashboard_lists_the_trials_and_says_where_their_curves_are(tuned):
+def test_dashboard_lists_the_trials_and_serves_their_curves(tuned):
     with Store(tuned[0] / "fedsim.db") as store:
         client = Client(create_app(store), "localhost")
         compared = [row.run for row in store.runs() if row.seed == 0]
         table = client.get("/api/table", params={"run": compared, "metric": "test_loss"}).json()
         trials = table["tuning"]["methods"][0]["trials"]
         assert [trial["values"] for trial in trials] == ["client.lr=0.01", "client.lr=0.001"]
-    (command,) = table["tuning"]["commands"]
-    with Store(Path(shlex.split(command)[-1], "fedsim.db")) as store:
-        assert "client.lr=0.001" in store.runs(trials[1]["runs"])[0].name
+        assert table["tuning"]["commands"] == []
+        assert "client.lr=0.001" in client.get(f"/api/runs/{trials[1]['runs'][0]}").json()["name"]
 
 
 def test_study_of_an_earlier_release_is_not_called_untuned(tuned, tmp_path):

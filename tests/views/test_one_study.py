@@ -108,6 +108,16 @@ def test_every_view_has_the_same_names_colors_and_means(study, tab):  # noqa: F8
         cells = page.locator("#results tbody td").all_inner_texts()
         assert [text.split()[0] for text in cells] == [f"{100 * mean:.1f}" for mean in means]
         assert all(text in page.inner_text("main") for text in ("deviation over 2 seeds", "band: range", "mean model"))
+
+        page.locator("#tuning summary").first.click()
+        page.get_by_role("link", name="Compare these trials").click()
+        expect(page.locator(".legendtext")).to_have_count(2)
+        expect(page.locator(".hint")).to_contain_text("held-out training data")
+        page.get_by_role("link", name="Runs", exact=True).click()
+        page.get_by_label("Runs or trials").select_option("out")
+        expect(page.locator("tr[data-run]")).to_have_count(10)
+        page.locator("tr[data-run] a").first.click()
+        expect(page.locator("#round")).to_have_text("3")
         page.goto("about:blank")
     assert problems == []
 

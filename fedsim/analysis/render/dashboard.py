@@ -22,6 +22,8 @@ from fedsim.analysis.views.chart import (
 )
 from fedsim.analysis.views.table import Table
 
+_OTHER_SHARES = ("objective_tv", "spectral_gap")
+
 
 def render_json(table: Table) -> dict[str, Any]:
     """Return a table with the parts of each cell."""
@@ -71,7 +73,11 @@ def _render_lines(chart: MetricSubplot, points: int) -> dict[str, Any]:
         arrays = {"x": curve.rounds, "mean": curve.mean, "low": curve.low, "high": curve.high}
         curves.append({"name": name, "style": styles[name]} | {key: to_json_list(a[kept]) for key, a in arrays.items()})
     content = {"kind": "lines", "caption": describe_panel_bands([chart]), "curves": curves, "x": chart.x_label}
-    return content | {"percent": chart.in_percent, "log": bool(chart.y.is_log), "most": 1 if chart.in_percent else None}
+    # The axis follows the data, but stays within the values that the quantity can have.
+    drawn = np.concatenate([np.zeros(0), *(curve.mean for curve in chart.curves.values())])
+    is_share = (chart.in_percent or chart.metric in _OTHER_SHARES) and not (drawn > 1.001).any()
+    content |= {"least": None if (drawn < 0).any() else 0, "most": 1 if is_share else None}
+    return content | {"percent": chart.in_percent, "log": bool(chart.y.is_log)}
 
 
 Indices = npt.NDArray[np.int64]

@@ -8,7 +8,7 @@ import numpy as np
 
 from fedsim.analysis.results.variance import WINDOW, average_recent_rounds, scale_by_server_rate
 from fedsim.store import queries
-from fedsim.store.blocks import Blocks, find_extreme_rounds, read_blocks
+from fedsim.store.blocks import BLOCK, Blocks, find_extreme_rounds, read_blocks
 from fedsim.store.database import RunRow, Store
 from fedsim.store.queries import Series
 
@@ -56,6 +56,31 @@ def read_outlines(
             kept = np.isin(read, [*rounds]) if row.run in thinned else slice(None)
             curves[row.run] = read[kept], values[kept]
     return curves
+
+
+def read_moving_average(store: Store, row: RunRow, metric: str, window: int, *, is_scaled: bool) -> Series | None:
+    """Return the mean of the finite values in the last `window` rounds. Round 0, the untrained model, stays apart.
+
+    A long run gives the means of whole blocks, of which the first includes round 0.
+    """
+    if row.round > LONG_RUN and (blocks := _read_blocks(store, row, metric)).size.sum() > MAX_WHOLE_VALUES:
+        ends = (blocks.number.astype(np.int64) + 1) * BLOCK - 1
+        rounds, totals, sizes = np.minimum(ends, row.round), blocks.total, blocks.size
+    elif curve := queries.read_metric_curves(store, {(row.run, metric): -1}).get((row.run, metric)):
+        rounds, totals = curve
+        ends, sizes = rounds, np.ones(len(rounds))
+    else:
+        return None
+    if is_scaled:
+        _, totals = scale_by_server_rate(row, (rounds, totals))
+    first = np.searchsorted(ends, np.maximum(ends - window + 1, ends > 0))
+    last = np.arange(len(ends))
+    # Each window is summed anew, which keeps the small values of a run that converges. Wide ones need fewer points.
+    last = np.union1d(last[:: 1 + int((last - first).max()) // 100], last[-1])
+    terms = np.pad(np.where(np.isfinite(totals), [totals, sizes], 0.0), ((0, 0), (0, 1)))
+    with np.errstate(invalid="ignore", over="ignore"):
+        sums, counts = np.add.reduceat(terms, np.column_stack([first[last], last + 1]).ravel(), axis=1)[:, ::2]
+        return rounds[last], sums / counts
 
 
 def read_means(store: Store, row: RunRow, metrics: Iterable[str]) -> dict[str, float]:

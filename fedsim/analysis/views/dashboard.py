@@ -1,20 +1,26 @@
-"""The dashboard's charts of several runs."""
+"""The dashboard's charts of metrics, and the choices that it offers for them."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cache
+from importlib import import_module
+from pkgutil import iter_modules
 
 import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_confidence_band
 from fedsim.analysis.results.facts import explain_zero_gap
-from fedsim.analysis.results.outlines import read_outlines
+from fedsim.analysis.results.outlines import LONG_RUN, read_moving_average, read_outlines
 from fedsim.analysis.results.run_set import RecordedRun, RunSet, note_training_examples
-from fedsim.analysis.results.variance import AVERAGED, is_estimate
+from fedsim.analysis.results.variance import WINDOW, is_estimate
 from fedsim.analysis.results.x_axis import TIME_AXIS, UPDATES_AXIS, locate_rounds
 from fedsim.analysis.views.chart import AxisOptions, MetricSubplot
-from fedsim.metrics.registry import get_display_name, get_metric_bounds
+from fedsim.metrics import measured
+from fedsim.metrics.metric import Metric
+from fedsim.metrics.registry import get_display_name, get_metric_bounds, is_custom_metric
+from fedsim.store.blocks import BLOCK
 
 AXES = {
     "round": ("round", ("round",)),
@@ -26,27 +32,73 @@ AXES = {
 }
 """The title of each x axis, and the metrics behind it."""
 POINTS = 400
+_GROUP_NAMES = {"attendance": "participation", "sampling": "variance", "fairness": "clients", "lora": "LoRA"}
+_FIRST_GROUPS = ("learning", "custom", "variance")
+
+
+@cache
+def _map_subjects() -> dict[str, str]:
+    subjects = [module.name for module in iter_modules(measured.__path__)]
+    return {metric.name: name for name in subjects for metric in import_module(f"{measured.__name__}.{name}").METRICS}
+
+
+def name_group(metric: str) -> str:
+    """Return the heading under which a list shows a metric: the subject of the module that declares it."""
+    subject = _map_subjects().get(metric.partition(".")[0], "learning" if metric.startswith("test_") else "fairness")
+    return "custom" if is_custom_metric(metric) else _GROUP_NAMES.get(subject, subject)
+
+
+def list_choices(titles: Mapping[str, str]) -> list[dict[str, str]]:
+    """Return the metrics of a list by group, the most used groups first."""
+    choices = [{"name": name, "title": title, "group": name_group(name)} for name, title in titles.items()]
+    return sorted(choices, key=lambda one: ((*_FIRST_GROUPS, one["group"]).index(one["group"]), one["group"]))
+
+
+def list_windows(runs: RunSet) -> list[int]:
+    """Return the numbers of rounds over which these runs can be smoothed."""
+    longest = max((run.row.round for run in runs.runs), default=0)
+    least = BLOCK if longest > LONG_RUN else 2
+    return [1, *(n for power in range(9) for k in (1, 2, 5) if least <= (n := k * 10**power) <= max(2, longest / 2))]
 
 
 @dataclass(frozen=True)
 class Drawing:
-    """How curves are drawn. `is_scaled` multiplies the sampling variance by the square of the server's rate."""
+    """How curves are drawn.
+
+    Attributes
+    ----------
+    smooth : the number of rounds in a moving average of each run, which comes before the mean over runs.
+    is_compared : whether the runs' values are made comparable. If not, they are drawn as they were recorded.
+    """
 
     x: str = "round"
     band: str = "sd"
+    smooth: int = 1
     points: int = POINTS
-    is_scaled: bool = True
+    is_compared: bool = True
+
+    def _choose_window(self, runs: RunSet, metric: Metric) -> int:
+        least = WINDOW if is_estimate(metric) else 1
+        if self.smooth <= least or metric.over_rounds == "cumulative":
+            return least
+        return -(-self.smooth // BLOCK) * BLOCK if any(run.row.round > LONG_RUN for run in runs.runs) else self.smooth
 
     def average(self, runs: RunSet, seeds: Sequence[RecordedRun], metric: str) -> ConfidenceBand:
         """Return the mean curve of some of the runs."""
         assert runs.store is not None
-        wanted = [(run.row, name) for run in seeds if (name := run.choose_metric(metric, any_data=not self.is_scaled))]
-        is_variance = is_estimate(runs.define(metric))
-        curves = read_outlines(
-            runs.store, wanted, self.points, is_averaged=is_variance, is_scaled=is_variance and self.is_scaled
-        )
+        wanted = [
+            (run.row, name) for run in seeds if (name := run.choose_metric(metric, any_data=not self.is_compared))
+        ]
+        declaration = runs.define(metric)
+        window, is_variance = self._choose_window(runs, declaration), is_estimate(declaration)
+        is_scaled = is_variance and self.is_compared
+        if window > (WINDOW if is_variance else 1):
+            curves = [read_moving_average(runs.store, row, name, window, is_scaled=is_scaled) for row, name in wanted]
+        else:
+            outlines = read_outlines(runs.store, wanted, self.points, is_averaged=is_variance, is_scaled=is_scaled)
+            curves = [*outlines.values()]
         is_finished = all(run.succeeded for run in seeds)
-        band = compute_confidence_band([*curves.values()], is_finished=is_finished, kind=self.band)
+        band = compute_confidence_band([*filter(None, curves)], is_finished=is_finished, kind=self.band)
         x = locate_rounds(runs, seeds, AXES[self.x][1], band.rounds)
         return replace(band.clip_to_range(*get_metric_bounds(metric)), rounds=x)
 
@@ -59,6 +111,9 @@ class Drawing:
             notes = ("no values of this metric", *notes)
         elif all(np.isnan(curve.rounds).all() for curve in curves.values()):
             notes = ("no values for this x axis; choose another", *notes)
+        if metric.startswith("test_") and any(run.get_value("validation") for run in runs.runs):
+            notes = ("validation: held-out training data take the place of the test set", *notes)
+        window = self._choose_window(runs, declaration)
         is_norm = declaration.unit.startswith("norm") or metric.startswith("variance_")
         gap = [note for note in explain_zero_gap(metric, curves) if note not in "".join(notes)]
         return MetricSubplot(
@@ -69,6 +124,6 @@ class Drawing:
             in_percent=declaration.most == 1,
             x=AxisOptions(AXES[self.x][0]),
             y=AxisOptions(is_log=is_norm and any((curve.mean > 0).any() for curve in curves.values())),
-            averaged=AVERAGED * is_estimate(declaration),
+            averaged=f"{window:,}-round mean" * (window > 1),
             notes=(*notes, *gap),
         )

@@ -56,7 +56,8 @@ def group_by_quantity(names: Collection[str]) -> dict[str, list[str]]:
 
 def chart_quantity(runs: RunSet, key: str, names: Sequence[str], style: int, drawing: Drawing) -> MetricSubplot | Bars:
     """Return the chart of one entry of `group_by_quantity`. Its first curve has the style of the run's method."""
-    declaration, drawing = runs.define(names[0]), replace(drawing, is_scaled=False)
+    declaration = runs.define(names[0])
+    drawing = replace(drawing, is_compared=False, smooth=1 if key.endswith(SUFFIX) else drawing.smooth)
     labels = [re.sub("^this$", "this run", name.partition(".")[2]) or runs.get_title(name) for name in names]
     curves = {label: drawing.average(runs, runs.runs, name) for label, name in zip(labels, names, strict=True)}
     if key.endswith(SUFFIX):

@@ -1,5 +1,6 @@
 // The comparison page: curves, bands over seeds, and paired differences.
 import { lineSample } from "./charts.js";
+import { metricMenu, smoothing } from "./controls.js";
 import { buildQuery, errorNotice, fetchJson, follow, h, offer } from "./dom.js";
 import { selectedRuns } from "./list.js";
 import { chartGrid } from "./panels.js";
@@ -10,20 +11,21 @@ const BANDS = { auto: "automatic", ci: "95% confidence interval", sd: "± standa
 export function showCompare(main, params) {
   document.title = "Compare · fedsim";
   const ids = params.getAll("run");
-  selectedRuns.set(ids);
   if (!ids.length) {
     main.replaceChildren(h("div", { className: "card empty" }, h("h1", {}, "Nothing to compare yet"), h("p", {}, "Select two or more runs in the list. Runs that differ only in the seed are shown as one curve with a confidence band."), h("p", {}, h("a", { href: "#/" }, "Select runs"))));
     return () => {};
   }
-  const view = { run: ids, metric: params.getAll("metric"), x: params.get("x") ?? "round", band: Object.hasOwn(BANDS, params.get("band")) ? params.get("band") : "auto", seeds: params.get("seeds") };
+  const view = { run: ids, metric: params.getAll("metric"), x: params.get("x") ?? "round", band: Object.hasOwn(BANDS, params.get("band")) ? params.get("band") : "auto", seeds: params.get("seeds"), smooth: params.get("smooth") };
+  let metrics = [];
   let compared = []; // a response of /api/compare for each metric
   const change = (changes) => { Object.assign(view, changes); page.load(); };
   const select = (name, onchange = (event) => change({ [name]: event.target.value })) => h("select", { id: `choose-${name}`, onchange });
   const field = (label, node) => h("label", { className: "field" }, label, node);
-  const [metric, axes, band] = [select("metric"), select("x"), select("band")];
+  const [axes, band] = [select("x"), select("band")];
+  const smooth = smoothing(view, change);
   const baseline = select("baseline", () => change({ run: [...new Set([...compared[0].groups[baseline.selectedIndex].runs, ...view.run])] }));
   const averageSeeds = h("input", { type: "checkbox", checked: view.seeds !== "apart", id: "choose-seeds", onchange: () => change({ seeds: averageSeeds.checked ? null : "apart" }) });
-  const bar = h("div", { className: "bar" }, field("Metric", metric), field("X axis", axes), field("Band", band), field("Baseline", baseline), h("label", { className: "switch" }, averageSeeds, "Average over seeds"));
+  const bar = h("div", { className: "bar menus" }, metricMenu(() => ({ metrics, shown: view.metric }), change), field("X axis", axes), smooth.node, field("Band", band), field("Baseline", baseline), h("label", { className: "switch" }, averageSeeds, "Average over seeds"));
   const chips = h("ul", { className: "chips", "aria-label": "Runs compared" });
   const panels = h("div", { className: "panels compared" });
   const rows = ({ runs, x, metric }) => [["group", "run", "seed", "round", x, metric], ...runs.flatMap((run) => run.round.map((r, k) => [run.group, run.id, run.seed, r, run.x[k], run.y[k]]))];
@@ -45,12 +47,13 @@ export function showCompare(main, params) {
   function show(content) {
     Object.assign(view, { run: content.runs, metric: content.shown });
     history.replaceState(null, "", `#/compare?${buildQuery(view)}`);
-    compared = content.compared;
+    selectedRuns.set(view.run, content.are_trials);
+    ({ compared, metrics } = content);
     const [{ groups }] = compared;
     const missing = new Set(ids).size - view.run.length;
     problem.replaceChildren(missing ? h("p", { className: "notice error" }, `${missing} of the selected runs are not in this store.`) : "");
     body.hidden = false;
-    offer(metric, content.metrics.map(({ name, title }) => [name, title]), view.metric[0]);
+    smooth.update(content.windows);
     offer(axes, Object.entries(content.axes), view.x);
     offer(band, Object.entries(BANDS), view.band);
     offer(baseline, groups.map((group) => [group.label, group.title]), groups[0].label);

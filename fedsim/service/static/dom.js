@@ -29,9 +29,16 @@ export function redraw(node, ...children) {
   if (key) [...node.querySelectorAll("[data-key]")].find((one) => one.dataset.key === key)?.focus({ preventScroll: true });
 }
 
-// Unchanged options stay, so that a live update does not close an open list.
+// An option is [value, text, group]. Unchanged options stay, so that a live update does not close an open list.
 export function offer(select, options, chosen) {
-  if (select.offered !== String(options)) select.replaceChildren(...options.map(([value, text]) => h("option", { value }, text)));
+  if (select.offered !== String(options)) {
+    const groups = new Map([[undefined, select]]);
+    select.replaceChildren();
+    for (const [value, text, label] of options) {
+      if (!groups.has(label)) groups.set(label, select.appendChild(h("optgroup", { label })));
+      groups.get(label).append(h("option", { value }, text));
+    }
+  }
   select.offered = String(options);
   if (select.value !== chosen) select.value = chosen;
 }

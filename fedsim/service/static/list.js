@@ -7,17 +7,18 @@ import { listTable } from "./list_table.js";
 
 const PAGE = 50;
 const MAX_COMPARED_RUNS = 200; // the same limit as in api.py
-const TEXTS = ["text", "status", "sort", "offset", "y", "variance", "clients", "charts"];
+const TEXTS = ["text", "status", "sort", "offset", "y", "variance", "clients", "charts", "smooth", "trials"];
 const LISTS = ["where", "by", "column", "pick"];
 
 export const selectedRuns = {
   get: () => JSON.parse(sessionStorage.getItem("chosen") ?? "[]"),
-  set: (ids) => sessionStorage.setItem("chosen", JSON.stringify(ids)),
+  // Trials are not remembered, because the list of runs could not show them.
+  set: (ids, areTrials) => areTrials || sessionStorage.setItem("chosen", JSON.stringify(ids)),
 };
 
-function buildRequest({ text, status, where, by, column, sort, offset }, limit = PAGE) {
+function buildRequest({ text, status, where, by, column, sort, offset, trials }, limit = PAGE) {
   const state = status === "archived" ? { tag: status } : { status }; // this tag hides a run unless the filter selects it
-  return buildQuery({ text, ...state, where, by, column, sort, offset, limit });
+  return buildQuery({ text, ...state, where, by, column, sort, offset, limit, trials });
 }
 
 const count = (number, noun) => `${formatInteger(number)} ${noun}${number === 1 ? "" : "s"}`;
@@ -31,12 +32,12 @@ export function showList(main, params) {
   let styles = {}; // the curves' styles, by the first run of each row
   let latestRequest = 0;
   let closed = false;
-  const controls = listControls(view, change);
   const charts = listCharts(view, change, (chosen) => {
     if (JSON.stringify(chosen) === JSON.stringify(styles)) return;
     styles = chosen;
     if (!closed) show();
   });
+  const controls = listControls(view, change, charts.smooth);
   const compare = h("button", { type: "button", className: "primary", id: "compare-chosen", disabled: true, onclick: openComparison }, "Compare");
   const clear = h("button", { type: "button", hidden: true, onclick: () => change({ pick: [] }) }, "Clear selection");
   const all = h("button", { type: "button", id: "select-all", title: "Select all runs that match the filter", onclick: () => selectAll().catch(showError) }, "Select all");
@@ -53,7 +54,7 @@ export function showList(main, params) {
     Object.assign(view, reorders && { offset: "" }, changes);
     const isNew = buildRequest(view) !== before;
     history[isNew && !("text" in changes) ? "pushState" : "replaceState"](null, "", `#/?${buildQuery(view)}`);
-    selectedRuns.set(view.pick);
+    selectedRuns.set(view.pick, view.trials);
     if (isNew) load();
     else if (list) show();
   }
@@ -90,7 +91,7 @@ export function showList(main, params) {
   }
 
   function openComparison() {
-    location.hash = `#/compare?${buildQuery({ run: view.pick, metric: view.y })}`;
+    location.hash = `#/compare?${buildQuery({ run: view.pick, metric: view.y, smooth: view.smooth })}`;
   }
 
   async function selectAll() {
@@ -103,7 +104,7 @@ export function showList(main, params) {
   // A refresh waits for the one before it, so that a large store that keeps changing is still shown.
   let refreshing = Promise.resolve();
   let isQueued = false;
-  const source = new EventSource("/api/stream");
+  const source = new EventSource(`/api/stream?${buildQuery({ trials: view.trials })}`);
   source.addEventListener("changed", () => {
     if (isQueued) return;
     isQueued = true;

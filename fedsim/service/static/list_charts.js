@@ -1,4 +1,5 @@
 // The charts above the list: convergence, variance, and which clients took part when. The table is their legend.
+import { metricChoices, smoothing } from "./controls.js";
 import { buildQuery, errorNotice, fetchJson, h, offer } from "./dom.js";
 import { chartGrid } from "./panels.js";
 
@@ -7,6 +8,7 @@ const SLOTS = [["y", "Convergence"], ["variance", "Variance"], ["clients", "Part
 export function listCharts(view, change, onStyles) {
   let shownKey = "";
   const selects = SLOTS.map(([name, title]) => h("select", { "aria-label": `Shown under ${title}`, onchange: (event) => change({ [name]: event.target.value }) }));
+  const smooth = smoothing(view, change);
   const grid = h("div", { className: "panels overview" });
   const problem = h("div");
   const node = h("div", { hidden: true }, problem, grid);
@@ -16,7 +18,7 @@ export function listCharts(view, change, onStyles) {
   async function update(list, query) {
     node.hidden = view.charts === "off" || !list.rows.length || !list.metrics.length;
     const pick = list.rows.filter((row) => row.runs.some((run) => view.pick.includes(run.id))).map((row) => row.runs[0].id);
-    const path = `/api/groups/charts?${query}&${buildQuery({ pick, y: view.y, variance: view.variance, clients: view.clients })}`;
+    const path = `/api/groups/charts?${query}&${buildQuery({ pick, y: view.y, variance: view.variance, clients: view.clients, smooth: view.smooth })}`;
     const key = JSON.stringify([node.hidden, path, list.rows]);
     if (key === shownKey) return;
     shownKey = key;
@@ -25,9 +27,10 @@ export function listCharts(view, change, onStyles) {
     if (key !== shownKey) return;
     problem.replaceChildren(error ? errorNotice(error) : "");
     if (error) return void (shownKey = "");
-    selects.forEach((select, k) => offer(select, k < 2 ? list.metrics.map(({ name, title }) => [name, title]) : content.runs, content.shown[k]));
+    selects.forEach((select, k) => offer(select, k < 2 ? metricChoices(list.metrics) : content.runs, content.shown[k]));
+    smooth.update(content.windows);
     onStyles(content.styles);
     draw(content.charts);
   }
-  return { node, update, close: () => (shownKey = "") };
+  return { node, smooth: smooth.node, update, close: () => (shownKey = "") };
 }

@@ -38,7 +38,7 @@ function route() {
   if (page === "compare" && !params.has("run") && selectedRuns.get().length) {
     for (const id of selectedRuns.get()) params.append("run", id);
   }
-  if (run) closePage = showRun(main, run[1]);
+  if (run) closePage = showRun(main, run[1], params);
   else if (page === "compare") closePage = showCompare(main, params);
   else if (page === "list") closePage = showList(main, params);
   else {

@@ -10,7 +10,9 @@ const KINDS = {
     const hovertemplate = `%{y:${percent ? ".1%" : ".3~g"}}`;
     const bands = curves.filter((c) => c.high.some((end) => end !== null)).map((c) => band(c.x, c.low, c.high, c.style, { legendgroup: c.name }));
     const lines = curves.map((c) => line(c.x, c.mean, c.name, c.style, { legendgroup: c.name, showlegend: hasLegend && curves.length > 1, hovertemplate }));
-    const yaxis = { tickformat: percent ? ".1~%" : "", autorangeoptions: { clipmin: least ?? undefined, clipmax: most ?? undefined } };
+    // Plotly pads a constant curve by 1 on both sides. The margin keeps a line on the limit visible.
+    const autorangeoptions = { clipmin: least === null ? undefined : least - 0.005, clipmax: most === null ? undefined : most + 0.005 };
+    const yaxis = { tickformat: percent ? ".1~%" : "", autorangeoptions };
     return { traces: [...bands, ...lines], layout: { hovermode: x === "round" && hasLegend ? "x unified" : "closest", xaxis: axis(x, { exponentformat: "SI" }), yaxis } };
   },
   bars({ labels, values, x }) {

@@ -43,7 +43,7 @@ export function renderTable({ header, row_titles: titles, rows, notes, tuning },
   return [h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": label }, table), h("p", { className: "quiet" }, notes.join(" ")), ...(tuning ? renderTuning(tuning) : [])];
 }
 
-// One line for each method, which opens to its trials. A run that is in this store links to its page.
+// One line for each method, which opens to its trials. A run that the service has found links to its page.
 function renderTuning({ title, methods, stored, commands }) {
   const links = (runs) => runs.filter((id) => stored.includes(id)).flatMap((id) => [" ", h("a", { href: `#/runs/${id}` }, "open")]);
   const line = ({ values, score, runs }) => h("tr", {}, h("th", { scope: "row" }, values), h("td", {}, score), h("td", {}, String(runs.length), links(runs)));
@@ -51,7 +51,9 @@ function renderTuning({ title, methods, stored, commands }) {
   function method({ cells: [name, runs, chosen, verdict], trials }) {
     if (!trials.length) return h("p", {}, `${name}: ${verdict}`);
     const table = h("table", {}, head(), h("tbody", {}, trials.map(line)));
-    return h("details", {}, h("summary", {}, `${name}: ${chosen} (runs: ${runs}; ${verdict})`), h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": `Trials of ${name}` }, table));
+    const run = trials.flatMap((trial) => trial.runs).filter((id) => stored.includes(id)).slice(0, 200);
+    const compare = run.length > 0 && h("p", {}, h("a", { href: `#/compare?${buildQuery({ run })}` }, "Compare these trials"));
+    return h("details", {}, h("summary", {}, `${name}: ${chosen} (runs: ${runs}; ${verdict})`), compare, h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": `Trials of ${name}` }, table));
   }
   const hints = commands.map((command) => h("p", { className: "quiet" }, "For the trials' curves, run ", h("code", {}, command)));
   return [h("div", { id: "tuning" }, h("h3", {}, title), methods.map(method), hints)];

@@ -1,14 +1,16 @@
 // The page of one run.
+import { metricMenu, smoothing } from "./controls.js";
 import { announce, buildQuery, errorNotice, fetchJson, follow, h, offer } from "./dom.js";
 import { capitalize, formatDateTime, formatInteger, progressBar, statusBadge } from "./format.js";
 import { chartGrid } from "./panels.js";
 
-export function showRun(main, id) {
+export function showRun(main, id, params) {
   const address = `/api/runs/${encodeURIComponent(id)}`;
-  const view = { x: "round" };
+  const view = { metric: params.getAll("metric"), x: params.get("x"), smooth: params.get("smooth") };
+  const smooth = smoothing(view, change);
   const [head, problem, details] = [h("div", {}, h("p", { className: "quiet" }, "Loading ...")), h("div"), h("div")];
-  const axes = h("select", { onchange: () => { view.x = axes.value; page.load(); } });
-  const controls = h("div", { className: "bar", hidden: true }, h("label", { className: "field" }, "X axis", axes));
+  const axes = h("select", { onchange: () => change({ x: axes.value }) });
+  const controls = h("div", { className: "bar menus", hidden: true }, metricMenu(() => shown, change), h("label", { className: "field" }, "X axis", axes), smooth.node);
   const panels = h("div", { className: "panels" });
   const notices = h("details", { className: "card", hidden: true });
   const draw = chartGrid(panels, id);
@@ -20,6 +22,11 @@ export function showRun(main, id) {
   });
   const resumed = setInterval(() => shown.run && shown.run.status !== "running" && page.load(), 15000);
   return () => { page.close(); clearInterval(resumed); };
+
+  function change(changes) {
+    history.replaceState(null, "", `#/runs/${id}?${buildQuery(Object.assign(view, changes))}`);
+    page.load();
+  }
 
   async function read() {
     const { content: run } = await fetchJson(address);
@@ -38,7 +45,8 @@ export function showRun(main, id) {
     const title = h("div", { className: "title" }, h("h1", {}, run.name), statusBadge(run.status, run.updated), h("a", { href: `#/compare?run=${id}` }, "Compare"), h("a", { href: `${address}/rounds.csv`, download: "" }, "CSV"));
     head.replaceChildren(title, runMetadata(run, content.method), tiles(run, content.latest));
     controls.hidden = false;
-    offer(axes, Object.entries(content.axes), view.x);
+    offer(axes, Object.entries(content.axes), view.x ?? "round");
+    smooth.update(content.windows);
     draw(content.charts);
     notices.replaceChildren(...noticeTable(messages));
     notices.hidden = !messages.length;

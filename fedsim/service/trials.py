@@ -1,0 +1,56 @@
+"""The tuning trials of the studies beside a database, which have a database of their own in `STUDY/tuning`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from glob import glob
+from pathlib import Path
+
+from fedsim.core import ScenarioError
+from fedsim.metrics.database_address import get_sqlite_file
+from fedsim.service.run_index import RunIndex
+from fedsim.store.database import Store
+from fedsim.store.queries import Unreachable
+from fedsim.store.schema import StoreError
+
+DATABASE_FILE = "fedsim.db"
+_PLACE = f"tuning/{DATABASE_FILE}"
+
+
+class Trials:
+    """Opens the databases of trials for reading. It finds them on disk, never by a path from a run or a request."""
+
+    def __init__(self, store: Store) -> None:
+        file = get_sqlite_file(store.url)
+        # A scenario that names another database records its trials there too.
+        self._home = file.absolute().parent if file is not None and file.name == DATABASE_FILE else None
+        self._indexes: dict[str, RunIndex] = {}
+
+    def list_studies(self) -> list[str]:
+        """Return the folder names of the studies that have trials."""
+        paths = glob(f"*/{_PLACE}", root_dir=self._home) if self._home else []
+        return sorted(Path(path).parts[0] for path in paths if path.isprintable())
+
+    def find_study(self, study: str) -> RunIndex | None:
+        """Return a study's trials, or None if they are missing or unreadable."""
+        return self._open(study) if study in self.list_studies() else None
+
+    def find_store(self, runs: Sequence[str]) -> Store | None:
+        """Return the database that has one of these runs."""
+        for index in filter(None, map(self._open, self.list_studies())):
+            if index.store.runs(runs):
+                return index.store
+            index.store.close()
+        return None
+
+    def _open(self, study: str) -> RunIndex | None:
+        assert self._home is not None
+        with suppress(ScenarioError, StoreError, Unreachable):
+            if study not in self._indexes:
+                self._indexes[study] = RunIndex(Store(self._home / study / _PLACE, create=False))
+            # Connect again, because a study that was deleted and repeated has a new file.
+            self._indexes[study].store.close()
+            self._indexes[study].store.open()
+            return self._indexes[study]
+        return None
