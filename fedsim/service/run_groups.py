@@ -43,12 +43,14 @@ from fedsim.scenario.paper_names import format_setting
 from fedsim.service.run_comparison import MAX_SETTING_COLUMNS
 from fedsim.service.run_index import RunIndex
 from fedsim.store import queries
-from fedsim.store.search import RunFilter, find_runs
+from fedsim.store.search import ARCHIVED, RunFilter, find_runs, name_study
+from fedsim.store.tags import read_tags
 
 CONDITION = r"^([^=!<>]+)(!=|<=|>=|=|<|>)(.*)$"
 METRIC_PREFIX = "metric:"
 _COMPARISONS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _OWN_KEYS = (METHOD, "study", "status", "name", "seed")
+_OWN_FIELDS = {key: operator.attrgetter(f"row.{key}") for key in ("status", "run", "name", "seed")}
 _VARIANCES = (SAMPLING_VARIANCE, "probe_variance.this", "consensus_distance", "update_variance", "train_loss")
 DEFAULT_CURVES = 8
 MAX_COMPARED_RUNS = 200
@@ -93,17 +95,21 @@ class RunList:
     def __init__(self, index: RunIndex, view: ListView) -> None:
         self._store, self._view = index.store, view
         known = index.read()
-        self._matches = {known[match.run]: match for match in find_runs(index.store, view.search) if match.run in known}
+        self._tags = read_tags(index.store)
+        if any(vars(view.search).values()):
+            self._matches = [known[match.run] for match in find_runs(index.store, view.search) if match.run in known]
+        else:
+            self._matches = [run for name, run in known.items() if ARCHIVED not in self._tags.get(name, ())]
         self._studies: dict[RecordedRun, str] = {}
         for runs in _split(self._matches, lambda run: run.row.folder.rpartition(os.sep)[0]):
-            self._studies |= dict.fromkeys(runs, self._matches[runs[0]].group)
+            self._studies |= dict.fromkeys(runs, name_study(index.store, runs[0].row.folder))
         self._all_repeats = RunSet.from_runs(index.store, self._matches).group_repeats()
         self._repeat_of = {run: number for number, runs in enumerate(self._all_repeats) for run in runs}
-        self._runs = RunSet.from_runs(index.store, self._filter(list(self._matches)))
+        self._runs = RunSet.from_runs(index.store, self._filter(self._matches))
 
     def _get_value(self, run: RecordedRun, key: str) -> str:
-        if key in ("status", "run", "name", "seed") and not (run.entry and key in run.entry.setting):
-            return str(run.seed if key == "seed" else getattr(run.row, key)) or NO_VALUE
+        if key in _OWN_FIELDS:
+            return str(_OWN_FIELDS[key](run)) or NO_VALUE
         return (self._studies[run] if key == "study" else run.get_value(key)) or NO_VALUE
 
     def _filter(self, runs: Runs) -> Runs:
@@ -219,7 +225,10 @@ class RunList:
             values.setdefault(key, set()).add(NO_VALUE if value == "null" else value)
         special = [*_OWN_KEYS, *list_axes(first)]
         for key in special:
-            values[key] = {self._get_value(run, key) for run in (first if key == METHOD else self._matches)}
+            if key in _OWN_FIELDS:
+                values[key] = {str(value) or NO_VALUE for value in {*map(_OWN_FIELDS[key], self._matches)}}
+            else:
+                values[key] = {self._get_value(run, key) for run in (first if key == METHOD else self._matches)}
         keys = dict.fromkeys([*special, *sorted(values, key=lambda key: (len(values[key]) == 1, key))])
         return [{"key": key, "values": sorted(values[key], key=sort_naturally)[:MAX_SUGGESTIONS]} for key in keys]
 
@@ -237,7 +246,7 @@ class RunList:
             "round": min(run.row.round for run in runs),
             "rounds": max(run.row.rounds for run in runs),
             "updated": queries.finite_or_none(max(run.row.updated for run in runs)),
-            "tags": {tag: note for run in runs for tag, note in self._matches[run].tags.items()},
+            "tags": {tag: note for run in runs for tag, note in self._tags.get(run.row.run, {}).items()},
             "cells": [],
         }
 

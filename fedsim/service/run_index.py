@@ -4,60 +4,88 @@ from __future__ import annotations
 
 import json
 import threading
+from collections.abc import Iterator, Mapping
 from dataclasses import fields
+from functools import cached_property
+from operator import attrgetter
 from typing import Any
 
 from pydantic_core import from_json
-from sqlalchemy import select
+from sqlalchemy import Connection, Select, select
 
 from fedsim.analysis.results.run_set import RecordedRun, RunSet
 from fedsim.store.database import RunRow, Store
 from fedsim.store.queries import RUNS
+from fedsim.store.schema import split_parameters
 
 IDS_PER_QUERY = 500
-_UNUSED_SECTIONS = ("timing", "engine", "machine", "versions", "files", "client_sizes")
+_VERSIONS = select(RUNS.run, RUNS.status, RUNS.round, RUNS.updated, RUNS.folder)
 _ROWS = select(*(RUNS[field.name] for field in fields(RunRow) if field.name != "versions"))
 
 
-def _build_row(values: Any) -> RunRow:
-    """Return a run without what the list never shows, which would take most of its memory."""
-    try:
-        summary = from_json(values[-1])
-    except ValueError:  # The faster parser rejects lone surrogates and deep nesting.
-        summary = json.loads(values[-1])
-    for section in _UNUSED_SECTIONS if isinstance(summary, dict) else ():
-        if section in summary:
-            summary[section] = None
-    parsed: Any = (*values[:3], int(values[3]), *values[4:-1], {}, summary)
-    return RunRow(*parsed)
+class _LazySummary(Mapping[str, Any]):
+    """A summary that is parsed on first use. Of most runs, the list only asks whether they have input files."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    @cached_property
+    def _sections(self) -> dict[str, Any]:
+        try:
+            parsed = from_json(self._text)
+        except ValueError:  # The faster parser rejects lone surrogates and deep nesting.
+            parsed = json.loads(self._text)
+        return parsed if isinstance(parsed, dict) else {}
+
+    def __getitem__(self, key: str) -> Any:
+        return [] if key == "inputs" and '"key"' not in self._text else self._sections[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._sections)
+
+    def __len__(self) -> int:
+        return len(self._sections)
+
+    def __bool__(self) -> bool:
+        return self._text != "{}"
+
+
+def _read_rows(connection: Connection, query: Select[Any]) -> Iterator[RunRow]:
+    for row in connection.execute(query).cursor.fetchall():
+        values: Any = (*row[:3], int(row[3]), *row[4:-1], {}, _LazySummary(row[-1]))
+        yield RunRow(*values)
 
 
 class RunIndex:
-    """A store's runs. Each call reads only those that have changed."""
+    """A store's runs, without their software versions. Each call reads only those that have changed."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
         self._runs: dict[str, RecordedRun] = {}
-        self._versions: dict[str, tuple[object, ...]] = {}
         self._lock = threading.Lock()
 
     def read(self) -> dict[str, RecordedRun]:
-        """Return all runs by id, oldest first."""
-        query = select(RUNS.run, RUNS.status, RUNS.round, RUNS.updated, RUNS.folder).order_by(RUNS.started, RUNS.run)
+        """Return all runs by id, newest first."""
         with self._lock:
             with self.store.read_connection() as connection:
-                versions = {row[0]: row for row in connection.execute(query).cursor.fetchall()}
-            rows = {name: run.row for name, run in self._runs.items() if self._versions[name] == versions.get(name)}
-            changed = [name for name in versions if name not in rows]
-            for start in range(0, len(changed), IDS_PER_QUERY):
-                with self.store.read_connection() as connection:
-                    found = connection.execute(_ROWS.where(RUNS.run.in_(changed[start : start + IDS_PER_QUERY])))
-                    rows |= {values[0]: _build_row(values) for values in found.cursor.fetchall()}
+                rows = [*(self._update_rows(connection) if self._runs else _read_rows(connection, _ROWS))]
+            rows.sort(key=attrgetter("started", "run"))
             runs = {}
             # Plans are read again, because a study can change its labels without touching a run.
-            for run in RunSet(self.store, [rows[name] for name in versions if name in rows]).runs:
+            for run in sorted(RunSet(self.store, rows).runs, key=attrgetter("row.started"), reverse=True):
                 old = self._runs.get(run.row.run, run)
                 is_same = old.row is run.row and (old.entry, old.position) == (run.entry, run.position)
                 runs[run.row.run] = old if is_same else run
-            self._runs, self._versions = runs, versions
+            self._runs = runs
             return runs
+
+    def _update_rows(self, connection: Connection) -> Iterator[RunRow]:
+        get_version = attrgetter(*_VERSIONS.selected_columns.keys())
+        changed = []
+        for version in connection.execute(_VERSIONS).cursor.fetchall():
+            if (old := self._runs.get(version[0])) and get_version(old.row) == version:
+                yield old.row
+            else:
+                changed.append(version[0])
+        for ids in split_parameters(changed):
+            yield from _read_rows(connection, _ROWS.where(RUNS.run.in_(ids)))

@@ -94,6 +94,11 @@ def find_runs(store: Store, which: RunFilter) -> list[RunSearchResult]:
     return matches
 
 
+def name_study(store: Store, folder: str) -> str:
+    """Return the `group` of the run in a folder."""
+    return RunSearchResult("", folder, _find_database_folder(store)).group
+
+
 def _find_database_folder(store: Store) -> str:
     """Return the folder that contains the SQLite results database, or "" for a database server.
 

@@ -12,7 +12,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import MISSING, dataclass, fields
-from functools import cache, cached_property, lru_cache
+from functools import cache, cached_property, lru_cache, reduce
+from operator import ior
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +52,7 @@ METHOD = "strategy"
 NO_VALUE = "none"
 _PER_CLIENT_METRIC = re.compile(r"(client|cluster_client|personal|last_seen)_")
 _NAME_AND_SEED = re.compile(r"name: .*\n(?: .*\n)*seed: \d+\n(?=[a-z])")
+_SECTION_START = re.compile(r"\n(?=[a-z])")
 _IRRELEVANT_SECTIONS = IGNORED_SECTIONS - {"evaluate"}
 _IRRELEVANT_KEYS = ("evaluate.batch_size", "memory.tier")
 
@@ -88,6 +90,11 @@ _format_setting = lru_cache(maxsize=2_000)(format_setting)
 
 def _parse_settings(scenario: str) -> tuple[dict[str, str], frozenset[tuple[str, str]]]:
     """Return a scenario's values by key, and the relevant ones."""
+    sections = _SECTION_START.split(scenario.removesuffix("\n")) if len(scenario) <= MAX_CACHED_LENGTH else []
+    if len(sections) > 1:
+        values, relevant = zip(*[_parse_shared_settings(f"{section}\n") for section in sections], strict=True)
+        if all(values):
+            return reduce(ior, values, {}), frozenset().union(*relevant)
     flat = flatten_yaml(scenario)
     settings = dict(zip(flat, map(_format_setting, flat.values()), strict=True))
     return settings, frozenset(filter(None, map(_keep_if_relevant, settings.items())))

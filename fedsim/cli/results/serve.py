@@ -86,9 +86,10 @@ def _serve_until_signal(app: FastAPI, host: str, port: int, description: str) ->
     except OSError as error:
         reason = error.strerror or str(error)
         raise ScenarioError(f"--host {host} --port {port}: cannot listen on this address: {reason}") from error
-    # This imports every config class. Once frozen, the modules are not scanned again while thousands of runs are read.
+    # This imports every config class. The collector would scan the modules many times while thousands of runs are read.
     list_later_defaults()
     gc.freeze()
+    gc.set_threshold(100_000)
     with listener:
         shown = f"[{host}]" if ":" in host else host
         typer.echo(f"serving {description} at http://{shown}:{listener.getsockname()[1]}/ (press Ctrl-C to stop)")
