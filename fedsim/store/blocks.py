@@ -8,13 +8,12 @@ are all of them for a run of release 0.6 or earlier.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from functools import lru_cache
 from itertools import chain
 from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
-from sqlalchemy import Connection, Engine, bindparam, delete, select, text
+from sqlalchemy import Connection, bindparam, delete, select, text
 
 from fedsim.store import schema
 
@@ -31,19 +30,21 @@ _STORE = text(f"""
 _CURVE = "run = :run AND metric = :metric"
 _READ = text(f"SELECT block, low, high, total, count FROM fedsim_blocks WHERE {_CURVE} ORDER BY block")
 # SQLite would sort all values to group them by `round / BLOCK`. Grouping by each block's first row follows the index.
-_COMPUTE = text(f"""
+_COMPUTE = f"""
     WITH RECURSIVE starts(first) AS (
         SELECT min(round) FROM metrics WHERE {_CURVE} AND round >= :first
         UNION ALL
         SELECT (SELECT min(round) FROM metrics WHERE {_CURVE} AND round >= (first / {BLOCK} + 1) * {BLOCK})
         FROM starts WHERE first < :end
     )
-    SELECT s.round / {BLOCK}, {_STATISTICS} FROM metrics s LEFT JOIN metrics m
+    SELECT s.round / {BLOCK}, {{statistics}} FROM metrics s LEFT JOIN metrics m
     ON m.run = :run AND m.metric = :metric AND m.round >= s.round AND m.round < (s.round / {BLOCK} + 1) * {BLOCK}
-        AND {_IS_FINITE}
+        AND {{condition}}
     WHERE s.run = :run AND s.metric = :metric AND s.round IN (SELECT first FROM starts WHERE first < :end)
     GROUP BY s.round
-""")
+"""
+_COMPUTE_ALL = text(_COMPUTE.format(statistics=_STATISTICS, condition=_IS_FINITE))
+_COMPUTE_EXTREMES = text(_COMPUTE.format(statistics="min(m.value), max(m.value), NULL, count(*)", condition="1 = 1"))
 
 
 class Blocks(NamedTuple):
@@ -79,23 +80,31 @@ def delete_blocks(connection: Connection, run: str, round: int) -> None:
     connection.execute(delete(schema.blocks).where(stored.run == run, stored.block >= (round + 1) // BLOCK))
 
 
-@lru_cache(maxsize=256)
-def read_blocks(engine: Engine, run: str, metric: str, version: object) -> Blocks:
-    """Return a curve's blocks. `version` must change whenever the run does."""
+def has_blocks(connection: Connection, run: str) -> bool:
+    """Return whether any of a run's blocks are stored."""
+    query = select(schema.blocks).where(schema.blocks.c.run == run).limit(1)
+    return connection.dialect.has_table(connection, schema.blocks.name) and bool(connection.execute(query).first())
+
+
+def read_blocks(connection: Connection, run: str, metric: str, *, with_sums: bool) -> Blocks:
+    """Return a curve's blocks. Without sums, missing ones take half the time, and their sizes include NaN values."""
     curve = {"run": run, "metric": metric}
-    with engine.connect() as connection:
-        has_table = connection.dialect.has_table(connection, schema.blocks.name)
-        rows = {row[0]: row for row in connection.execute(_READ, curve).cursor.fetchall()} if has_table else {}
+    stored = connection.execute(_READ, curve).cursor.fetchall() if has_blocks(connection, run) else ()
+    rows = {row[0]: row for row in stored}
+    end = max(rows, default=-1) + 1
+    ranges = [(end, 2**53)]
+    if len(rows) < end:
         # One query covers all gaps. A curve with many of them has few values.
-        end = max(rows, default=-1) + 1
-        ranges = [(end, 2**53)]
-        if len(rows) < end:
-            first = next(k for k in range(end) if k not in rows)
-            ranges.append((first, 1 + next(k for k in reversed(range(end)) if k not in rows)))
-        for first, end in ranges:
-            computed = connection.execute(_COMPUTE, curve | {"first": first * BLOCK, "end": end * BLOCK})
-            rows |= {row[0]: row for row in computed.cursor.fetchall()}
-    return Blocks(*np.array(sorted(rows.values()), np.float64).reshape(-1, 5).T)
+        first = next(k for k in range(end) if k not in rows)
+        ranges.append((first, 1 + next(k for k in reversed(range(end)) if k not in rows)))
+    for first, end in ranges:
+        place = curve | {"first": first * BLOCK, "end": end * BLOCK}
+        computed = connection.execute(_COMPUTE_ALL if with_sums else _COMPUTE_EXTREMES, place)
+        rows |= {row[0]: row for row in computed.cursor.fetchall()}
+    table = np.array(sorted(rows.values()), np.float64).reshape(-1, 5)
+    if not with_sums and np.isinf(table).any():
+        return read_blocks(connection, run, metric, with_sums=True)
+    return Blocks(*table.T)
 
 
 def find_extreme_rounds(connection: Connection, run: str, metric: str, blocks: Blocks, bins: int) -> set[int]:

@@ -3,24 +3,43 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 
 import numpy as np
 
 from fedsim.analysis.results.variance import WINDOW, average_recent_rounds, scale_by_server_rate
 from fedsim.store import queries
-from fedsim.store.blocks import BLOCK, Blocks, find_extreme_rounds, read_blocks
+from fedsim.store.blocks import BLOCK, Blocks, find_extreme_rounds, has_blocks, read_blocks
 from fedsim.store.database import RunRow, Store
 from fedsim.store.queries import Series
 
+POINTS = 400
 LONG_RUN = 50_000
 MAX_WHOLE_VALUES = 5_000
 """A long run's curve with at most this many values, as of a rare evaluation, is read whole."""
 
 
-def _read_blocks(store: Store, row: RunRow, metric: str) -> Blocks:
+Version = tuple[str, str, int, float]
+"""A run's id, and what changes with its values. It is the key of this module's caches."""
+
+
+def _get_version(row: RunRow) -> Version:
+    return row.run, row.status, row.round, row.updated
+
+
+@lru_cache(maxsize=256)
+def _read_sums(store: Store, version: Version, metric: str) -> Blocks:
     with store.read_connection() as connection:
-        engine = connection.engine
-    return read_blocks(engine, row.run, metric, (row.status, row.round, row.updated))
+        return read_blocks(connection, version[0], metric, with_sums=True)
+
+
+@lru_cache(maxsize=256)
+def _choose_rounds(store: Store, version: Version, metric: str, points: int) -> set[int] | None:
+    with store.read_connection() as connection:
+        blocks = read_blocks(connection, version[0], metric, with_sums=False)
+        if blocks.size.sum() <= MAX_WHOLE_VALUES:
+            return None
+        return find_extreme_rounds(connection, version[0], metric, blocks, max(1, (points - 2) // 2))
 
 
 def read_outlines(
@@ -39,10 +58,9 @@ def read_outlines(
     rounds: set[int] = set()
     thinned = set()
     for row, metric in wanted:
-        if row.round > LONG_RUN and (blocks := _read_blocks(store, row, metric)).size.sum() > MAX_WHOLE_VALUES:
+        if row.round > LONG_RUN and (own := _choose_rounds(store, _get_version(row), metric, points)):
             thinned.add(row.run)
-            with store.read_connection() as connection:
-                rounds |= find_extreme_rounds(connection, row.run, metric, blocks, max(1, (points - 2) // 2))
+            rounds |= own
     whole = queries.read_metric_curves(store, {(row.run, name): -1 for row, name in wanted if row.run not in thinned})
     needed = {round - lag for round in rounds for lag in range(WINDOW if is_averaged else 1)}
     curves = {}
@@ -63,7 +81,8 @@ def read_moving_average(store: Store, row: RunRow, metric: str, window: int, *, 
 
     A long run gives the means of whole blocks, of which the first includes round 0.
     """
-    if row.round > LONG_RUN and (blocks := _read_blocks(store, row, metric)).size.sum() > MAX_WHOLE_VALUES:
+    if row.round > LONG_RUN and _choose_rounds(store, _get_version(row), metric, POINTS):
+        blocks = _read_sums(store, _get_version(row), metric)
         ends = (blocks.number.astype(np.int64) + 1) * BLOCK - 1
         rounds, totals, sizes = np.minimum(ends, row.round), blocks.total, blocks.size
     elif curve := queries.read_metric_curves(store, {(row.run, metric): -1}).get((row.run, metric)):
@@ -87,11 +106,21 @@ def read_means(store: Store, row: RunRow, metrics: Iterable[str]) -> dict[str, f
     """Return each metric's mean over a run's rounds. Round 1 is left out, because it includes warm-up."""
     if row.round <= LONG_RUN:
         return queries.read_metric_means_over_rounds(store, row.run, [*metrics])
-    means = {}
-    for metric in sorted(metrics):
-        blocks = _read_blocks(store, row, metric)
-        _, early = queries.read_values_at(store, row.run, metric, (0, 1))
-        early = early[np.isfinite(early)]
-        if count := blocks.size.sum() - len(early):
-            means[metric] = float((np.nansum(blocks.total) - early.sum()) / count)
-    return means
+    means = {metric: _read_long_mean(store, _get_version(row), metric) for metric in sorted(metrics)}
+    return {metric: mean for metric, mean in means.items() if mean is not None}
+
+
+@lru_cache(maxsize=256)
+def _read_long_mean(store: Store, version: Version, metric: str) -> float | None:
+    run = version[0]
+    with store.read_connection() as connection:
+        is_stored = has_blocks(connection, run)
+    # One average is quicker than computing all blocks.
+    mean = None if is_stored else queries.read_metric_means_over_rounds(store, run, [metric]).get(metric)
+    if queries.finite_or_none(mean) is not None:
+        return mean
+    blocks = _read_sums(store, version, metric)
+    _, early = queries.read_values_at(store, run, metric, (0, 1))
+    early = early[np.isfinite(early)]
+    count = blocks.size.sum() - len(early)
+    return float((np.nansum(blocks.total) - early.sum()) / count) if count else None

@@ -42,9 +42,10 @@ class ParticipationRecord:
 def read_participants(store: Store, run: str, num_clients: int, first: int, last: int) -> ParticipationRecord:
     """Read from the results database which clients took part in the rounds `first` to `last` of a run."""
     blobs = schema.blobs.c
-    within = (blobs.run == run) & (blobs.name == PARTICIPANTS_VECTOR) & (blobs.round >= first) & (blobs.round <= last)
-    sizes = select(func.count(), func.coalesce(func.sum(func.length(blobs.data)), 0)).where(within)
-    query = select(blobs.round, blobs.dtype, blobs.data).where(within)
+    of_run = (blobs.run == run) & (blobs.name == PARTICIPANTS_VECTOR)
+    within = of_run & blobs.round.between(first, last)
+    sizes = select(func.count(), func.coalesce(func.sum(func.length(blobs.data)), 0)).where(of_run)
+    query = select(blobs.round, blobs.dtype, blobs.data).where(of_run)
     with store.read_connection() as connection:
         begin = connection.execute(select(func.min(blobs.round)).where(within)).scalar() or 0
         end = connection.execute(select(func.max(blobs.round)).where(within)).scalar() or 0
@@ -56,9 +57,9 @@ def read_participants(store: Store, run: str, num_clients: int, first: int, last
             stride = max(stride, -(-int(size) * stride // MAX_QUERY_BYTES))
             query = query.where(blobs.round.in_(_select_range(begin, end, stride)))
         else:
-            count, size = connection.execute(sizes).one()
+            count, size = connection.execute(sizes.where(within)).one()
             stride = max(1, -(-int(size) // MAX_QUERY_BYTES), -(-int(count) // MAX_QUERY_ROUNDS))
-            query = query.where((blobs.round - begin) % stride == 0)
+            query = query.where(within, (blobs.round - begin) % stride == 0)
         rows = connection.execute(query.order_by(blobs.round)).cursor.fetchall()
     cohorts = [np.frombuffer(data, dtype).astype(np.int64) for _, dtype, data in rows]
     rounds = np.array([row[0] for row in rows], np.int64)

@@ -40,7 +40,7 @@ MAX_YAML_LENGTH, MAX_YAML_NODES, MAX_YAML_DEPTH = 1_000_000, 20_000, 20
 SECTION_PATTERN = re.compile(r"^[a-z0-9_]+:.*\n(?:(?: .*)?\n)*", re.MULTILINE)
 """Matches a top-level section of a resolved scenario. Most sections repeat across runs, so parsing them is cached."""
 _OPTION_PATTERN = re.compile(r"^  [a-z0-9_]+:.*\n(?:  [ -].*\n)*", re.MULTILINE)
-_EMPTY = (": []\n", ": {}\n")
+_EMPTY_OPTION = re.compile(r"\n  [a-z0-9_]+: (?:\[]|{})(?=\n)")
 MAX_CACHED_LENGTH = 20_000
 MAX_KEY_LENGTH = 200
 """The limits above bound the cost of parsing, because the service accepts scenario texts from untrusted senders."""
@@ -65,14 +65,10 @@ def flatten_yaml(scenario: str) -> dict[str, str]:
 @lru_cache(maxsize=1000)
 def _flatten_yaml_section(text: str) -> dict[str, str]:
     # A sweep has many versions of a section, which share most of their options.
-    head, _, body = text.partition("\n")
+    head, _, body = _EMPTY_OPTION.sub("", text).partition("\n")
     options = _OPTION_PATTERN.findall(body)
     if len(options) > 1 and head.removesuffix(":").isidentifier() and "".join(options) == body:
-        parts = [
-            _flatten_yaml_section(f"{head}\n{one}")
-            for one in options
-            if not one.endswith(_EMPTY) or one.count("\n") > 1
-        ]
+        parts = [_flatten_yaml_section(f"{head}\n{option}") for option in options]
         if all(parts):
             return reduce(ior, parts, {})
     return _flatten_yaml(text)

@@ -12,7 +12,7 @@ import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_confidence_band
 from fedsim.analysis.results.facts import explain_zero_gap
-from fedsim.analysis.results.outlines import LONG_RUN, read_moving_average, read_outlines
+from fedsim.analysis.results.outlines import LONG_RUN, POINTS, read_moving_average, read_outlines
 from fedsim.analysis.results.run_set import RecordedRun, RunSet, note_training_examples
 from fedsim.analysis.results.variance import WINDOW, is_estimate
 from fedsim.analysis.results.x_axis import TIME_AXIS, UPDATES_AXIS, locate_rounds
@@ -31,7 +31,6 @@ AXES = {
     "wall": ("training time (s)", ("round_s",)),
 }
 """The title of each x axis, and the metrics behind it."""
-POINTS = 400
 _GROUP_NAMES = {"attendance": "participation", "sampling": "variance", "fairness": "clients", "lora": "LoRA"}
 _FIRST_GROUPS = ("learning", "custom", "variance")
 
