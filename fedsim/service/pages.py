@@ -11,7 +11,7 @@ from fedsim.analysis.results.facts import list_chart_caveats
 from fedsim.analysis.results.variance import is_estimate
 from fedsim.analysis.results.x_axis import get_metric_for_axis
 from fedsim.analysis.views import dashboard_run
-from fedsim.analysis.views.dashboard import AXES, Drawing, list_choices, list_windows
+from fedsim.analysis.views.dashboard import AXES, Drawing, list_choices, list_windows, name_group
 from fedsim.metrics.declarations import select_metrics
 from fedsim.service.dashboard_live_updates import MAX_TAGGED, select_dashboard_metrics
 from fedsim.service.run_comparison import is_shown_in_percent, read_results, resolve_band
@@ -28,6 +28,8 @@ def build_run_page(store: Store, run: str, drawing: Drawing, metrics: Sequence[s
         key: names[:MAX_TAGGED] for key, names in dashboard_run.group_by_quantity(dict.fromkeys(valid)).items()
     }
     declared = [key for key in dashboard_run.group_by_quantity(shown) if not dashboard_run.WITHOUT_CHART.fullmatch(key)]
+    groups = [*map(name_group, declared)]
+    declared.sort(key=lambda key: groups.index(name_group(key)))
     keys = [key for key in dict.fromkeys(metrics or declared) if key in quantities]
     charts = []
     for key in keys:

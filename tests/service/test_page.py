@@ -196,7 +196,7 @@ def test_a_new_round_appears_without_reload(
     expect(page.locator("#round")).to_have_text("75")
     assert page.evaluate("window.stayed")
     last = "document.querySelector(\"section[aria-label='Test accuracy'] .plot\").data[0].x.at(-1)"
-    page.wait_for_function(f"{last} === 75")
+    page.wait_for_function(f"() => {last} === 75")
     expect(page.locator("section[aria-label='Participation'] .heatmaplayer image")).to_have_count(1)
     shoot("run")
 
@@ -215,7 +215,7 @@ def test_a_buffered_run_has_more_axes_and_a_distribution_of_staleness(page, site
     last = "document.querySelector(\"section[aria-label='Test accuracy'] .plot\").data[0].x.at(-1)"
     for axis, end in (("updates", 400), ("virtual", 100)):
         page.get_by_label("X axis").select_option(axis)
-        page.wait_for_function(f"{last} === {end}")
+        page.wait_for_function(f"() => {last} === {end}")
     shoot("buffered")
 
 
@@ -322,7 +322,7 @@ def test_two_runs_are_overlaid_and_the_axis_switches(page: Page, site: str, shoo
     expect(page.locator("section[aria-label='Test accuracy'] .hint")).to_contain_text("choose another")
     page.locator("#choose-x").select_option("bytes")
     page.get_by_role("button", name="log").click()
-    page.wait_for_function("document.querySelector('.tall .plot').layout.yaxis.type === 'log'")
+    page.wait_for_function("() => document.querySelector('.tall .plot').layout.yaxis.type === 'log'")
     expect(page.locator("#differences tbody tr")).to_have_count(2)
     shoot("overlay")
 
@@ -412,7 +412,7 @@ def test_dark_mode_is_a_button_and_is_remembered(page: Page, site: str, shoot: C
     light = page.evaluate(ground)
     page.get_by_role("button", name="Dark mode").click()
     assert page.evaluate(ground) != light
-    page.wait_for_function("document.querySelector('.plot').layout.paper_bgcolor === '#171c23'")
+    page.wait_for_function("() => document.querySelector('.plot').layout.paper_bgcolor === '#171c23'")
     shoot("dark")
     second = page.context.new_page()  # A new tab reads the saved theme. Its list of runs needs no chart library.
     second.goto(site, timeout=BUSY_MS)

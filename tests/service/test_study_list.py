@@ -5,9 +5,12 @@ from dataclasses import replace
 from itertools import product
 
 import pytest
+import yaml
 from playwright.sync_api import expect
 
+from fedsim.analysis.results.run_set import RecordedRun
 from fedsim.metrics import RunEnded
+from fedsim.scenario.paper_names import flatten_settings
 from fedsim.service.app import create_app
 from fedsim.store.database import Store
 from tests.service.conftest import Client, evaluated, listening, round_done, run_started
@@ -60,6 +63,13 @@ def site(study):
 @pytest.mark.slow
 def test_conditions(ask, where, count):
     assert ask(where=where).json()["num_runs"] == count
+
+
+@pytest.mark.parametrize("value", [[], {}, [1, {"a": []}], {"b": {}}, "two\n  lines: []\n", "long: text " * 30, 1e-5])
+def test_settings_parsed_in_pieces_equal_those_of_pyyaml(study, value):
+    scenario = {"name": "a", "seed": 1, "client": {"lr": 0.1, "odd": value, "steps": 2}, "last": value}
+    row = replace(*study.runs(["r0"]), scenario=yaml.safe_dump(scenario, sort_keys=False))
+    assert RecordedRun(row).settings == {key[1:]: text for key, text in flatten_settings(scenario, "").items()}
 
 
 def test_a_condition_needs_a_relation(ask):

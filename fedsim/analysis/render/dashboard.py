@@ -22,6 +22,7 @@ from fedsim.analysis.views.chart import (
 )
 from fedsim.analysis.views.table import Table
 
+_AMOUNTS = ("s", "clients", "bytes", "messages", "steps", "round")
 _OTHER_SHARES = ("objective_tv", "spectral_gap")
 
 
@@ -77,7 +78,7 @@ def _render_lines(chart: MetricSubplot, points: int) -> dict[str, Any]:
     drawn = np.concatenate([np.zeros(0), *(curve.mean for curve in chart.curves.values())])
     is_share = (chart.in_percent or chart.metric in _OTHER_SHARES) and not (drawn > 1.001).any()
     content |= {"least": None if (drawn < 0).any() else 0, "most": 1 if is_share else None}
-    return content | {"percent": chart.in_percent, "log": bool(chart.y.is_log)}
+    return content | {"from_zero": chart.unit in _AMOUNTS, "percent": chart.in_percent, "log": bool(chart.y.is_log)}
 
 
 Indices = npt.NDArray[np.int64]

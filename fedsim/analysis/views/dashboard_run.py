@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from datetime import timedelta
 
 import numpy as np
 
@@ -116,6 +117,7 @@ def tabulate_latest(store: Store, run: RecordedRun, charts: Collection[str], *, 
     reasons = {"sampling_variance": missing, "dp_epsilon": privacy.get("withheld")}
     cells |= {name: CellText("none", note=str(reason)) for name, reason in reasons.items() if reason}
     if (seconds := means.get("round_s", 0)) > 0:
-        left = f", {(row.rounds - row.round) * seconds / 60:,.1f} min left" * (row.status == "running")
+        remaining = timedelta(seconds=round(min(1e9, max(0, row.rounds - row.round) * seconds)))
+        left = f", {remaining} left" * (row.status == "running")
         cells["speed"] = CellText(choose_digits(1 / seconds).format(1 / seconds), note=f"rounds/s{left}")
     return Table("", ("", ""), tuple((get_display_name(name), cell) for name, cell in cells.items()))

@@ -99,7 +99,7 @@ export class Chart {
       hovermode: "closest",
       hoverlabel: { namelength: -1, bgcolor: cssVariable("--card"), bordercolor: cssVariable("--line"), font: { color: cssVariable("--ink") } },
       legend: { orientation: "h", yref: "container", y: 0, yanchor: "bottom", x: 0, font: { size: 12 } },
-      uirevision: `${this.log} ${xaxis.title?.text}`,
+      uirevision: `${this.log} ${xaxis?.title?.text}`,
       ...rest,
       xaxis: { ...axis, showgrid: false, ...xaxis },
       yaxis: { ...axis, exponentformat: "power", ...yaxis, ...(this.log ? { ...logAxis(traces), autorangeoptions: {} } : { type: yaxis?.type ?? "linear" }) },

@@ -6,18 +6,20 @@ const axis = (text, more) => ({ title: { text: escapeLabel(text), standoff: 4 },
 const colorbar = (tickformat) => ({ thickness: 10, outlinewidth: 0, tickformat });
 
 const KINDS = {
-  lines({ curves, x, percent, least, most }, hasLegend) {
+  lines({ curves, x, percent, least, most, metrics, from_zero: isFromZero }, hasLegend) {
     const hovertemplate = `%{y:${percent ? ".1%" : ".3~g"}}`;
     const bands = curves.filter((c) => c.high.some((end) => end !== null)).map((c) => band(c.x, c.low, c.high, c.style, { legendgroup: c.name }));
     const lines = curves.map((c) => line(c.x, c.mean, c.name, c.style, { legendgroup: c.name, showlegend: hasLegend && curves.length > 1, hovertemplate }));
+    if (metrics) lines[0].line.dash = "solid"; // On a run's page, no other method needs to be told apart.
     // Plotly pads a constant curve by 1 on both sides. The margin keeps a line on the limit visible.
     const autorangeoptions = { clipmin: least === null ? undefined : least - 0.005, clipmax: most === null ? undefined : most + 0.005 };
-    const yaxis = { tickformat: percent ? ".1~%" : "", autorangeoptions };
+    const yaxis = { tickformat: percent ? ".1~%" : "", rangemode: isFromZero ? "tozero" : "normal", autorangeoptions };
     return { traces: [...bands, ...lines], layout: { hovermode: x === "round" && hasLegend ? "x unified" : "closest", xaxis: axis(x, { exponentformat: "SI" }), yaxis } };
   },
   bars({ labels, values, x }) {
-    const trace = { type: "bar", x: labels.map(escapeLabel), y: values, marker: { color: color(0) }, texttemplate: "%{y:.3~g}", textangle: 0, hovertemplate: "%{x}: %{y:.3~g}<extra></extra>" };
-    return { traces: [trace], layout: { xaxis: axis(x, { type: "category" }) } };
+    const [along, size] = x ? ["x", "y"] : ["y", "x"]; // Without an axis title, the labels are words, which need room.
+    const trace = { type: "bar", orientation: x ? "v" : "h", [along]: labels.map(escapeLabel), [size]: values, marker: { color: color(0) }, texttemplate: "%{value:.3~g}", textangle: 0, hovertemplate: "%{label}: %{value:.3~g}<extra></extra>" };
+    return { traces: [trace], layout: { [`${along}axis`]: axis(x, { type: "category", autorange: Boolean(x) || "reversed" }) } };
   },
   heat({ rounds, clients, values, most }) {
     const colorscale = [[0, cssVariable("--heat-low")], [1, cssVariable("--heat-high")]];

@@ -64,8 +64,8 @@ function runMetadata(run, method) {
 
 function tiles(run, { rows }) {
   const tile = (name, ...content) => h("div", { className: "card tile" }, h("dt", {}, capitalize(name)), h("dd", {}, ...content));
-  const round = tile("round", h("span", { id: "round" }, formatInteger(run.round)), h("small", {}, ` / ${formatInteger(run.rounds)}`), progressBar(run.round, run.rounds));
-  return h("dl", { className: "tiles" }, round, rows.map(({ names: [name], cells: [{ mean, note }] }) => tile(name, mean, h("small", {}, ` ${note}`))));
+  const round = tile("round", h("span", { id: "round" }, formatInteger(run.round)), " ", h("small", {}, `/ ${formatInteger(run.rounds)}`), progressBar(run.round, run.rounds));
+  return h("dl", { className: "tiles" }, round, rows.map(({ names: [name], cells: [{ mean, note }] }) => tile(name, mean, " ", h("small", {}, note))));
 }
 
 function noticeTable(message) {
