@@ -1,6 +1,7 @@
 """The dashboard's list of a study with 48 runs, through the REST API and in a browser."""
 
 import json
+from copy import deepcopy
 from dataclasses import replace
 from itertools import product
 
@@ -67,7 +68,7 @@ def test_conditions(ask, where, count):
 
 @pytest.mark.parametrize("value", [[], {}, [1, {"a": []}], {"b": {}}, "two\n  lines: []\n", "long: text " * 30, 1e-5])
 def test_settings_parsed_in_pieces_equal_those_of_pyyaml(study, value):
-    scenario = {"name": "a", "seed": 1, "client": {"lr": 0.1, "odd": value, "steps": 2}, "last": value}
+    scenario = {"name": "a", "seed": 1, "client": {"lr": 0.1, "odd": value, "steps": 2}, "last": deepcopy(value)}
     row = replace(*study.runs(["r0"]), scenario=yaml.safe_dump(scenario, sort_keys=False))
     assert RecordedRun(row).settings == {key[1:]: text for key, text in flatten_settings(scenario, "").items()}
 
