@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.frames import find_database_with_all_metrics, open_database_for_reading, read_rounds_csv
+from fedsim.analysis.frames import find_database_with_all_metrics, open_database_for_reading, read_csv_curves
 from fedsim.analysis.results.methods import Preparation, assign_styles
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, MAX_CACHED_LENGTH, SECTION_PATTERN, flatten_yaml
 from fedsim.analysis.results.study_plan import PlanEntry, read_plan
@@ -562,8 +562,6 @@ def _attach_plan_entries(rows: Sequence[RunRow]) -> Iterator[RecordedRun]:
 
 def _read_csv(run: RecordedRun) -> dict[str, Series]:
     try:
-        frame = read_rounds_csv(run.row.folder)
+        return read_csv_curves(Path(run.row.folder))
     except (ScenarioError, ValueError):  # The run has not started, or is writing a row.
         return {}
-    columns = {str(name): values.dropna() for name, values in frame.set_index("round").items()}
-    return {name: (column.index.to_numpy(), column.to_numpy()) for name, column in columns.items() if len(column)}
