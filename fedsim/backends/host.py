@@ -94,6 +94,7 @@ class HostSettings:
     def is_portable(self) -> bool:
         """Whether the native library takes all local steps, which then give the same bits on any processor."""
         has_own_loss = self.task is not None and self.task.loss == CrossEntropy()
+        # A host clips in the library only if `can_clip` holds there, which the driver cannot know.
         is_plain = self.work.optimizer == "sgd" and not (self.work.nesterov or self.work.clip_norm or self.personal)
         has_step_hooks = any(overrides(hook, *STEP_METHODS) for hook in self.client_hooks)
         return self.library is not None and has_own_loss and is_plain and not has_step_hooks

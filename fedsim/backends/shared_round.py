@@ -7,7 +7,7 @@ Orders and updates go from host to host, and the driver passes on only their loc
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -32,7 +32,7 @@ class SharedRound:
         pool: WorkerPoolInterface,
         jobs: Mapping[int, WorkerRoundJob],
         costs: RoundCosts,
-        classes: Sequence[range],
+        classes: Sequence[Sequence[int]],
         limit_s: float | None,
         *,
         has_large_replies: bool,
@@ -44,6 +44,7 @@ class SharedRound:
         self._requests = [(host, position) for _, host, position in by_node]
         self.host_seconds: dict[int, float] = defaultdict(float)
         self.published: list[tuple[int, Any]] = []
+        self._train_s: dict[int, float] = defaultdict(float)
         self.moved_clients = 0
         self.awaited_host = 0
         """The host for which the driver waited last, which is the lost one after a LostError."""
@@ -51,20 +52,24 @@ class SharedRound:
     def iterate_replies(self) -> Iterator[tuple[str, Any]]:
         """Yield the key and the reply of each request, in node order. Raise LostError if a host is lost."""
         pieces = self._collect_pieces()
-        waves = list(map(self._place, split_into_waves(pieces, self._costs.update_bytes, self._classes[-1].stop)))
+        waves = list(map(self._place, split_into_waves(pieces, self._costs.update_bytes, sum(map(len, self._classes)))))
+        examples: Counter[int] = Counter()
+        for wave in waves:
+            for piece, host in wave.items():
+                examples[host] += piece.examples
         if not self._has_large_replies and all(piece.home == host for wave in waves for piece, host in wave.items()):
             waves = [{}]  # The nodes then train as usual, and may join their lanes.
         last_wave = {piece.request: number for number, wave in enumerate(waves) for piece in wave}
-        finished, train_s = 0, 0.0
+        finished = 0
         for number, wave in enumerate(waves):
-            results, seconds = self._train(wave)
-            train_s += seconds
+            results = self._train(wave)
             ready = len(self._requests) if number == len(waves) - 1 else finished
             while self._has_large_replies and ready < len(self._requests) and last_wave.get(ready, 0) <= number:
                 ready += 1
             yield from self._finish(results, range(finished, ready))
             finished = ready
-        self._costs.measure(train_s or sum(self.host_seconds.values()), sum(piece.examples for piece in pieces))
+        seconds = self._train_s or self.host_seconds
+        self._costs.measure(sum(seconds.values()), seconds, examples)
 
     def _wait(self, host: int, reference: Any) -> Any:
         self.awaited_host = host
@@ -91,8 +96,8 @@ class SharedRound:
                 placement.update(zip(pieces, self._costs.place(pieces, hosts), strict=True))
         return placement
 
-    def _train(self, wave: Placement) -> tuple[dict[int, dict[int, Any]], float]:
-        """Train a wave. Return the parcels of the moved results by home and number, and the hosts' seconds."""
+    def _train(self, wave: Placement) -> dict[int, dict[int, Any]]:
+        """Train a wave. Return the parcels of the moved results by home and number."""
         shares_memory = self._pool.shares_memory
         own = _group((piece.home, piece.number) for piece, host in wave.items() if host == piece.home)
         moved = _group((piece.home, piece) for piece, host in wave.items() if host != piece.home)
@@ -105,17 +110,18 @@ class SharedRound:
             for home, orders in handed_out.items()
             for piece, order in zip(moved[home], orders, strict=True)
         )
-        before = sum(self.host_seconds.values())
+        before = dict(self.host_seconds)
         trained = self._call(
             "train_pieces",
             {host: ([order for _, order in taken[host]], bool(own[host]), shares_memory) for host in {*wave.values()}},
         )
         results: dict[int, dict[int, Any]] = defaultdict(dict)
         for host, parcels in trained.items():
+            self._train_s[host] += self.host_seconds[host] - before.get(host, 0.0)
             for (piece, _), parcel in zip(taken[host], parcels, strict=True):
                 results[piece.home][piece.number] = parcel
                 self.moved_clients += piece.clients * (parcel is not None)
-        return results, sum(self.host_seconds.values()) - before
+        return results
 
     def _finish(self, results: Mapping[int, Mapping[int, Any]], ready: range) -> Iterator[tuple[str, Any]]:
         """Give the nodes the results of a wave, and yield the replies of the requests that are `ready`."""

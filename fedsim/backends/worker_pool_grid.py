@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
+from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 import numpy as np
@@ -31,6 +32,7 @@ from fedsim.core import CapacityError, ClusterLostError, FedsimError, Reply, Tas
 from fedsim.core.contracts import Ids
 from fedsim.core.reply_sums import add_sums_on_arrival, list_sums_to_add_on_arrival
 from fedsim.scenario import HostGroup
+from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder
 
 T = TypeVar("T")
 
@@ -98,7 +100,8 @@ class WorkerPoolGrid(NodeGrid):
         self.nodes_by_host = [nodes for nodes_of in assigned for nodes in nodes_of]
         self.num_hosts = len(self.nodes_by_host)
         ends = [0, *accumulate(host_class.hosts for host_class in self._classes)]
-        self._hosts_by_class = [range(*pair) for pair in pairwise(ends)]
+        self._hosts_by_class = [[*range(*pair)] for pair in pairwise(ends)]
+        self._node_costs = costs
         self._count_examples, self._size = count_examples, size
         self.costs = RoundCosts(example_s, 4 * size, self.call_s, SHARED_MEMORY_BYTES_PER_S)
         self.moved_clients = 0
@@ -110,17 +113,21 @@ class WorkerPoolGrid(NodeGrid):
         self._losses: Counter[tuple[int, int]] = Counter()
         self._crashed: dict[int, dict[int, tuple[str, str]]] = {}
         self._shared_round: SharedRound | None = None
-        self._examples = 0
+        self._examples: Counter[int] = Counter()
+        self.shared_folders: list[Path | RemoteCheckpointFolder] = []
+        """Where a host that joins later must be able to write."""
+
+    def list_hosts(self) -> list[int]:
+        """Return the numbers of the present hosts."""
+        return [host for hosts in self._hosts_by_class for host in hosts]
+
+    def list_host_speeds(self) -> list[float]:
+        return [self.costs.speeds[host] for host in self.list_hosts()]
 
     @property
     def assignable_nodes_by_host(self) -> list[list[int]]:
         """For each worker process, the nodes (groups of clients) that it may be asked to train."""
         return self.nodes_by_host if self.stateful else [sorted(host_class.nodes) for host_class in self._class_of]
-
-    @property
-    def resources(self) -> list[Mapping[str, float]]:
-        """The resources, such as custom Ray resources, that each worker process reserves on its machine."""
-        return [host_class.resources for host_class in self._class_of]
 
     def send_training_tasks(self, work: RoundWork) -> PendingTrainingTasks:
         """Send a round's training tasks to the hosts, without waiting for the replies."""
@@ -161,10 +168,13 @@ class WorkerPoolGrid(NodeGrid):
             self._mark_crashing_clients(job)
         self._shared_round = None
         sizes = [len(clients) for clients in trained if clients is not None]
-        self._examples = sum(examples.values()) if len(sizes) == len(trained) else 0
+        self._examples = Counter()
+        if len(sizes) == len(trained) or not self.stateful:
+            for node, count in examples.items():
+                self._examples[host_of[node]] += count
         # After a loss, the round is repeated in place, where a client that crashes its host can be found.
         can_share = len(sizes) == len(trained) and not any(lost_in == round for _, lost_in in self._losses)
-        if requests and can_share and (has_large_replies or self._may_moving_pay_off(examples, host_of, sum(sizes))):
+        if requests and can_share and (has_large_replies or self._may_moving_pay_off(sum(sizes))):
             limit_s = self._compute_time_limit(sum(sizes))
             self._shared_round = SharedRound(
                 self.hosts, self._jobs, self.costs, self._hosts_by_class, limit_s, has_large_replies=has_large_replies
@@ -175,17 +185,15 @@ class WorkerPoolGrid(NodeGrid):
         """Return the host of each stateless node in a round."""
         host_of: dict[int, int] = {}
         for host_class, hosts in zip(self._classes, self._hosts_by_class, strict=True):
-            assigned = assign_nodes_to_hosts({n: costs[n] for n in host_class.nodes if n in costs}, len(hosts))
+            own = {node: costs[node] for node in host_class.nodes if node in costs}
+            assigned = assign_nodes_to_hosts(own, hosts, self.costs.speeds.unusual)
             host_of |= {node: host for host, nodes in zip(hosts, assigned, strict=True) for node in nodes}
         return host_of
 
-    def _may_moving_pay_off(self, examples: Mapping[int, int], host_of: Mapping[int, int], clients: int) -> bool:
-        loads = [0] * self.num_hosts
-        for node, count in examples.items():
-            loads[host_of[node]] += count
+    def _may_moving_pay_off(self, clients: int) -> bool:
         self.costs.bytes_per_s = SHARED_MEMORY_BYTES_PER_S if self.hosts.shares_memory else NETWORK_BYTES_PER_S
         return self.costs.may_moving_pay_off(
-            [loads[hosts.start : hosts.stop] for hosts in self._hosts_by_class], clients
+            [{host: self._examples[host] for host in hosts} for hosts in self._hosts_by_class], clients
         )
 
     def send_jobs(self, jobs: Sequence[WorkerRoundJob]) -> None:
@@ -252,7 +260,7 @@ class WorkerPoolGrid(NodeGrid):
             answers += [(call[0], key, reply) for call, key, reply in zip(job.calls, job.keys, replies, strict=True)]
         # Only the training itself can move to another host.
         training = [reply.seconds["train"] for *_, reply in answers if isinstance(reply, Reply)]
-        self.costs.measure(sum(training or seconds.values()), self._examples)
+        self.costs.measure(sum(training or seconds.values()), seconds, self._examples)
         self._end_round(seconds, published)
         return [(key, reply) for _, key, reply in sorted(answers, key=lambda answer: answer[0])]
 
@@ -286,15 +294,16 @@ class WorkerPoolGrid(NodeGrid):
         round, lost = next(iter(self._jobs.values())).round, {first: first_error}
         clients = sum(len(ids) for job in self._jobs.values() for _, ids in job.list_tasks_with_clients())
         # A host answers in order, so this also waits for the end of its earlier calls.
-        calls = {host: self.hosts.call(host, "drop_requests") for host in range(self.num_hosts) if host != first}
+        calls = {host: self.hosts.call(host, "drop_requests") for host in self.list_hosts() if host != first}
         for host, reference in calls.items():
             try:
                 self.hosts.wait_for_result_copy(reference, host, "finish", self._compute_time_limit(clients))
             except LostError as error:
                 lost[host] = error
+        fatal = [lost[host] for host in lost if self._keeps_state(host)]
         for host in sorted(lost):
             self._count_loss_and_replace(WorkerRoundJob(host, round, [], []), lost[host])
-        if fatal := [lost[host] for host in lost if self._keeps_state(host)]:
+        if fatal:
             self._jobs = {}
             raise HostLostError(f"{fatal[0]}, together with its clients' stored updates") from fatal[0]
         self.has_lost_state = False
@@ -320,11 +329,16 @@ class WorkerPoolGrid(NodeGrid):
         self._losses[job.host, job.round] += 1
         attempts = self._losses[job.host, job.round]
         self._report_notice(str(lost), lost.kind, job)
-        self.hosts.replace(job.host)
-        self._report_notice(
-            f"{self.hosts.name(job.host)} was replaced (attempt {attempts} of {MAX_ATTEMPTS})", "retry", job
-        )
+        if self._replace(job.host):
+            text = f"{self.hosts.name(job.host)} was replaced (attempt {attempts} of {MAX_ATTEMPTS})"
+            self._report_notice(text, "retry", job)
         return attempts
+
+    def _replace(self, host: int) -> bool:
+        """Start a lost host again. A subclass may continue without it instead, and then returns False."""
+        self.costs.speeds.forget(host)
+        self.hosts.replace(host)
+        return True
 
     def _replace_host(self, job: WorkerRoundJob, lost: LostError) -> None:
         """Replace a lost worker process. If it is lost repeatedly, search for the clients that crash it.
@@ -369,7 +383,7 @@ class WorkerPoolGrid(NodeGrid):
                         culprits[client] = "timeout", text
                     else:
                         culprits[client] = "host", f"its host died {MAX_ATTEMPTS + 1} times while training it: {lost}"
-                    self.hosts.replace(job.host)  # The next client needs a running host.
+                    self._replace(job.host)  # The next client needs a running host.
         return culprits
 
     def _report_notice(self, text: str, kind: str, job: WorkerRoundJob) -> None:
@@ -390,7 +404,7 @@ class WorkerPoolGrid(NodeGrid):
             except FedsimError:
                 continue  # The round is abandoned, so errors of its clients no longer matter.
         for host in sorted(self._lost):
-            self.hosts.replace(host)
+            self._replace(host)
         self._lost.clear()
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
@@ -411,8 +425,18 @@ class WorkerPoolGrid(NodeGrid):
         return dict(sorted(item for by_node in results.values() for item in by_node.items()))
 
     def call_hosts(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method of the given hosts in parallel, and return the results by host."""
+        """Call a method of the hosts at some positions of `list_hosts` in parallel. Return the results by position."""
         self.check_client_state_not_lost(method)
+        hosts = self.list_hosts()
+        results: dict[int, Any] = {}
+        # If hosts have left since the caller counted them, the others take several turns.
+        for first in range(0, max(arguments, default=-1) + 1, len(hosts)):
+            positions = {host: k for k, host in enumerate(hosts, first) if k in arguments}
+            answers = self._call_each_host(method, {host: arguments[k] for host, k in positions.items()})
+            results |= {positions[host]: answer for host, answer in answers.items()}
+        return results
+
+    def _call_each_host(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         calls = {
             host: self.hosts.call(host, "call_host", method, parcel)
             for host, parcel in self.hosts.pack(arguments).items()
@@ -437,7 +461,7 @@ class WorkerPoolGrid(NodeGrid):
                     if self._keeps_state(host) or attempt == MAX_ATTEMPTS or self.hosts.limit_s is not None:
                         self._lost.add(host)
                         raise HostLostError(f"{lost}, during {doing}") from lost
-                    self.hosts.replace(host)
+                    self._replace(host)
                     reference = self.hosts.call(host, *repeat(host))
         return results
 
@@ -451,7 +475,7 @@ class WorkerPoolGrid(NodeGrid):
             "kind": self.kind,
             "nodes": self.num_nodes,
             "machines": self.hosts.machines,
-            "hosts": {f"host-{host}": nodes for host, nodes in enumerate(self.nodes_by_host)},
+            "hosts": {f"host-{host}": list(self.nodes_by_host[host]) for host in self.list_hosts()},
             "training": self.hosts.training,
         }
 
@@ -463,9 +487,9 @@ class WorkerPoolGrid(NodeGrid):
         """Return `cpu`, or the model names of the GPUs on which the clients train."""
         if self.device == "cpu":
             return "cpu"
-        calls = [self.hosts.call(host, "get_gpu_name") for host in range(self.num_hosts)]
+        calls = {host: self.hosts.call(host, "get_gpu_name") for host in self.list_hosts()}
         return ", ".join(
-            sorted({self.hosts.wait_for_result_copy(call, host, "name its GPU") for host, call in enumerate(calls)})
+            sorted({self.hosts.wait_for_result_copy(call, host, "name its GPU") for host, call in calls.items()})
         )
 
     def close(self) -> None:

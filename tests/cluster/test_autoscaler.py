@@ -52,6 +52,12 @@ while time.monotonic() < deadline:
     time.sleep(0.2)
 sys.exit(1)
 """
+FIND_GPUS = """
+import sys
+from fedsim.backends.ray import cluster, session
+with session.open_ray_session(sys.argv[1], 1):
+    print([cluster.find_gpus(resources, 240, lambda *_, **__: None) for resources in ({"absent": 1}, {})])
+"""
 
 
 def logs(head: Machine) -> str:
@@ -68,7 +74,7 @@ def wait_for(head: Machine, condition: str) -> None:
 
 
 @contextmanager
-def autoscaling_head(version: int, max_workers: int) -> Iterator[Machine]:
+def autoscaling_head(version: int, max_workers: int, gpus: int = 0) -> Iterator[Machine]:
     """Start a head without CPUs, whose autoscaler may add `max_workers` machines with one CPU each."""
     from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE_ID
 
@@ -76,7 +82,8 @@ def autoscaling_head(version: int, max_workers: int) -> Iterator[Machine]:
     provider: dict[str, Any] = {"type": "external", "module": "tests.cluster.fake_machines.Provider"}
     provider |= {"gcs_address": ADDRESS, "head_node_id": FAKE_HEAD_NODE_ID}
     provider |= dict.fromkeys(("use_node_id_as_ip", "disable_node_updaters", "disable_launch_config_check"), True)
-    worker = {"resources": {"CPU": 1, "object_store_memory": 10**8}, "min_workers": 0, "max_workers": max_workers}
+    resources = {"CPU": 1, "object_store_memory": 10**8} | ({"GPU": gpus} if gpus else {})
+    worker = {"resources": resources, "min_workers": 0, "max_workers": max_workers}
     config = {
         "cluster_name": "test",
         "max_workers": max_workers,
@@ -123,6 +130,13 @@ def test_autoscaled_run_matches_the_serial_engine(version: int, tmp_path: Path) 
     assert summary["params_sha256"] == serial.summary["params_sha256"]
     assert (len(summary["engine"]["hosts"]), summary["engine"]["machines"]) == (2, 2)
     assert summary["timing"]["startup_s"] < 300, "the run waited for its time limit"
+
+
+@pytest.mark.full
+def test_device_auto_finds_gpu_workers_that_are_scaled_to_zero() -> None:
+    with autoscaling_head(2, max_workers=1, gpus=1) as head:
+        output, _ = head.start(sys.executable, "-c", FIND_GPUS, ADDRESS).communicate()
+        assert output.splitlines()[-1:] == ["[False, True]"], logs(head)
 
 
 @pytest.mark.full

@@ -53,34 +53,23 @@ def _summary(driver: Any, net: Network) -> Any:
     return json.loads(summaries[0])
 
 
-@pytest.mark.parametrize("name", [pytest.param("fedavg", marks=pytest.mark.full), "fedstale"])
-def test_lost_and_late_machines_do_not_change_the_result(name: str, net: Network, tmp_path: Path) -> None:
+@pytest.mark.full
+@pytest.mark.parametrize(("name", "hosts"), [("fedavg", "auto"), ("fedstale", 2)])
+def test_lost_and_late_machines_do_not_change_the_result(name: str, hosts: Any, net: Network, tmp_path: Path) -> None:
     scenario = SCENARIO | {"strategy": {"name": name}}
     net.head()
     net.worker("one")
     lost = net.worker("two")
-    driver = _drive(net, scenario, tmp_path, hosts="auto", machines=3, hold=HOLD)
+    driver = _drive(net, scenario, tmp_path, hosts, machines=3, hold=HOLD)
     serial = fedsim.run(scenario, out=tmp_path / "serial").summary
     assert next(lines(driver), None) == ["held"], (net.folder / "log").read_text()
     lost.cut()
     driver.stdin.write("\n")
     driver.stdin.flush()
-    net.worker("three")  # The lost host cannot be replaced until this machine joins.
+    net.worker("three")  # A fixed number of hosts waits for this machine.
     lost.kill()
     summary = _summary(driver, net)
     assert summary["status"] == "completed"
     assert summary["params_sha256"] == serial["params_sha256"]
     assert summary["final"] == serial["final"]
-    assert len(summary["engine"]["hosts"]) == summary["engine"]["machines"] == 2
-
-
-@pytest.mark.full
-def test_auto_hosts_spread_over_all_cores_of_the_cluster(net: Network, tmp_path: Path) -> None:
-    scenario = SCENARIO | {"strategy": {"name": "mifa"}}
-    net.head()
-    net.worker("one")
-    net.worker("two")
-    serial = fedsim.run(scenario, out=tmp_path / "serial").summary
-    summary = _summary(_drive(net, scenario, tmp_path, hosts="auto", machines=3), net)
-    assert summary["params_sha256"] == serial["params_sha256"]
     assert len(summary["engine"]["hosts"]) == summary["engine"]["machines"] == 2

@@ -45,6 +45,7 @@ def test_few_clients_move_if_that_evens_the_load():
     ],
 )
 def test_clients_stay_unless_moving_gains_more_than_it_costs(example_s, update_bytes, loads, pays):
+    loads = [dict(enumerate(group)) for group in loads]
     assert RoundCosts(example_s, update_bytes, 1e-4, 2e9).may_moving_pay_off(loads, clients=10) == pays
 
 

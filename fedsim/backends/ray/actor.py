@@ -16,6 +16,7 @@ from fedsim.backends.processes.transport import Bytes
 from fedsim.backends.ray import version_check
 from fedsim.backends.ray.chunks import ChunkedResult, ChunkSource
 from fedsim.backends.ray.heartbeats import send_heartbeats
+from fedsim.backends.ray.node_transfer import NodeTransfer
 from fedsim.backends.ray.transport import ObjectStorePacker
 from fedsim.backends.shared_memory import SharedArrayRef, has_shared_memory
 from fedsim.core.contracts import Ids
@@ -36,6 +37,7 @@ class HostActor(Worker):
         self._failure: Exception | None = None
         try:
             super().__init__(plan, data, nodes)
+            self._transfer = NodeTransfer(self.host)
         except Exception as error:  # Ray would drop the type of an error in a constructor.
             self._failure = error
 
@@ -72,6 +74,11 @@ class HostActor(Worker):
 
     def call_host(self, method: str, arguments: Parcel) -> ChunkedResult:
         return self._chunks.offer(super().call_host(method, arguments))
+
+    def transfer_node(self, step: str, *arguments: Any) -> Any:
+        """Call a method of `NodeTransfer`."""
+        self.drop_requests()
+        return getattr(self._transfer, step)(*arguments)
 
     def read_chunk(self, start: int, stop: int) -> Bytes:
         """Return a range of the bytes of the last `ChunkedResult`."""

@@ -10,15 +10,19 @@ from typing import TYPE_CHECKING, Any, Literal
 from fedsim.backends.gpus import count_hosts_that_fit_gpus
 from fedsim.backends.heartbeat import WAIT_NOTICE_S
 from fedsim.backends.ray import autoscaler, private
+from fedsim.backends.ray.reservations import Reservation, release, reserve_separately, reserve_together
 from fedsim.core import CapacityError, ClusterLostError
 
 if TYPE_CHECKING:
     from fedsim.scenario import HostGroup
 
+RESUME_ADVICE = "`fedsim resume` continues from the last checkpoint"
 CONNECT_TIMEOUT_S = 14.0
 """Time limit for connecting to a cluster's control service (GCS) and getting its first answer."""
 CHECK_INTERVAL_S = 5.0
 """Interval at which the driver checks the control service. After a minute without it, Ray would kill the driver."""
+GRANT_S = 3.0
+"""With `hosts: auto`, a run starts without the hosts for which Ray has found no room in this time."""
 POLL_S = 0.5
 """Interval at which the driver looks for new machines while it waits for them. Ray reports freed resources
 within this time."""
@@ -58,6 +62,16 @@ def list_live_machines() -> dict[str, dict[str, Any]]:
 
     nodes: Callable[[], list[dict[str, Any]]] = ray.nodes
     return {node["NodeID"]: node for node in nodes() if node["Alive"]}
+
+
+def accepts_work(machine: str | None) -> bool:
+    """Return whether a machine is alive, and Ray does not drain it."""
+    return machine in list_live_machines() and machine not in private.list_draining_machines()
+
+
+def find_address(machine: str) -> str:
+    """Return the address of a machine, or Ray's id of it if it has left."""
+    return str(list_live_machines().get(machine, {}).get("NodeManagerAddress", machine))
 
 
 def list_dead_ray_processes() -> list[str]:
@@ -176,6 +190,55 @@ def choose_number_of_hosts(
             time.sleep(POLL_S)
     time.sleep(POLL_S)
     return min(at_most, max(fits, count_hosts_on_idle_resources(gpus_per_host, resources, classes)))
+
+
+def reserve_hosts(
+    required: Sequence[Mapping[str, float]],
+    optional: Sequence[Mapping[str, float]],
+    capacity_s: float,
+    notice: Callable[..., None],
+) -> list[Reservation]:
+    """Reserve all `required` hosts at once, and then at least one `optional` host. Return the optional ones first.
+
+    Raises
+    ------
+    CapacityError : Ray finds no room in `capacity_s` seconds.
+    """
+    together = reserve_together(required)
+    separate: list[Reservation] = []
+    try:
+        wait_for_any(together, f"{len(required)} host{'s' * (len(required) > 1)} at once", capacity_s, notice)
+        separate = reserve_separately(optional)
+        wait_for_any(separate, "a host", capacity_s, notice)
+        deadline = time.monotonic() + GRANT_S
+        while (waiting := [one for one in separate if not one.find_machine()]) and time.monotonic() < deadline:
+            time.sleep(0.05)
+    except (CapacityError, KeyboardInterrupt):
+        release([*together, *separate])
+        raise
+    granted = [one for one in separate if one not in waiting] or separate[:1]
+    release(one for one in separate if one not in granted)
+    return [*granted, *together]
+
+
+def wait_for_any(
+    reservations: Sequence[Reservation], what: str, capacity_s: float, notice: Callable[..., None]
+) -> None:
+    """Wait until one of the reservations is on a machine that accepts work, or raise CapacityError."""
+    began = reported = time.monotonic()
+    detector = ClusterFailureDetector(RESUME_ADVICE)
+    while reservations and not any(map(accepts_work, filter(None, map(Reservation.find_machine, reservations)))):
+        now = time.monotonic()
+        if now - began > capacity_s or now - reported > WAIT_NOTICE_S:
+            reported = now
+            kinds = {str(one.needs): one.needs for one in reservations}.values()
+            text = f"waiting for room for {what} for {now - began:.0f} s: {'; '.join(map(describe_shortage, kinds))}"
+            if now - began > capacity_s:
+                advice = "add a machine, lower `engine.hosts` or `engine.gpus_per_host`, or wait longer"
+                raise CapacityError(f"{text}; {advice} (engine.capacity_timeout_s is {capacity_s:g})")
+            notice(text, kind="waiting")
+        time.sleep(min(POLL_S, 0.01 + now - began))
+        detector.check(thoroughly=True)
 
 
 def find_gpus(resources: Mapping[str, float], capacity_timeout_s: float, notice: Callable[..., None]) -> bool:

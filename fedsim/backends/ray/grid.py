@@ -9,13 +9,16 @@ import numpy as np
 from ray.exceptions import ObjectLostError, RayTaskError
 
 from fedsim.backends.flower_records import decode_node_command
+from fedsim.backends.grid import NoticeCallback, ignore_status_message
 from fedsim.backends.host import HostSettings
 from fedsim.backends.ray.actor import HostActor
+from fedsim.backends.ray.cluster import reserve_hosts
 from fedsim.backends.ray.hosts import RayActorPool
 from fedsim.backends.worker_pool import WorkerRoundJob
 from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 from fedsim.core.contracts import Ids
 from fedsim.core.errors import CapacityError, ClusterLostError, HostLostError
+from fedsim.scenario import HostGroup
 
 
 class _HostActor(HostActor):
@@ -26,6 +29,7 @@ class RayGrid(WorkerPoolGrid):
     """A backend that trains clients in Ray actors.
 
     Each actor reserves CPUs and GPUs from Ray. The scenario key `engine.classes` can make it reserve custom resources.
+    With `is_elastic`, the run may start with fewer general hosts than `hosts`.
     """
 
     kind = "ray"
@@ -43,18 +47,31 @@ class RayGrid(WorkerPoolGrid):
         cpus_per_host: float = 1.0,
         gpus_per_host: float = 0.0,
         capacity_s: float = 300.0,
+        resources: Mapping[str, float] | None = None,
+        classes: Sequence[HostGroup] = (),
+        is_elastic: bool = False,
+        notice: NoticeCallback = ignore_status_message,
         **options: Any,
     ) -> None:
-        super().__init__(plan.work.timeout_s, costs, hosts, **options)
+        self._needs = {"CPU": cpus_per_host, "GPU": gpus_per_host}
+        general = [{**self._needs, **(resources or {})}] * hosts
+        dedicated = [{**self._needs, **group.resources} for group in classes for _ in range(group.hosts)]
+        if is_elastic:
+            reservations = reserve_hosts(dedicated, general, capacity_s, notice)
+        else:
+            reservations = reserve_hosts(general + dedicated, [], capacity_s, notice)
+        hosts = len(reservations) - len(dedicated)
+        super().__init__(
+            plan.work.timeout_s, costs, hosts, resources=resources, classes=classes, notice=notice, **options
+        )
         self._locations: dict[int, list[Any]] = {}
         self.hosts = RayActorPool(
             self.actor_type,
             plan,
             data,
             self.assignable_nodes_by_host,
-            cpus=cpus_per_host,
-            gpus=gpus_per_host,
-            resources=self.resources,
+            reservations,
+            optional=range(hosts if is_elastic else 0),
             capacity_s=capacity_s,
             notice=self.notice,
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -14,18 +14,19 @@ from uuid import uuid4
 import numpy as np
 import ray
 from ray.exceptions import ActorUnavailableError, GetTimeoutError, OutOfMemoryError, RayError, RayTaskError
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 
 from fedsim.backends import worker_pool_grid
 from fedsim.backends.grid import NoticeCallback
 from fedsim.backends.heartbeat import WAIT_NOTICE_S
-from fedsim.backends.host_checks import HardwareCheck, NativeLibraryError
+from fedsim.backends.host_checks import HardwareCheck
 from fedsim.backends.processes.transport import PickledValueWithArrays, SharedMemoryPacker
 from fedsim.backends.ray import cluster as ray_cluster
 from fedsim.backends.ray import version_check
 from fedsim.backends.ray.actor import HostActor
 from fedsim.backends.ray.chunks import ChunkedResult
 from fedsim.backends.ray.heartbeats import HeartbeatMonitor, delete_heartbeat_key
+from fedsim.backends.ray.reservations import Reservation, release
 from fedsim.backends.ray.transport import ObjectStorePacker, check_object_stores
 from fedsim.backends.shared_memory import SharedMemory, SharedMemoryReader, has_shared_memory
 from fedsim.backends.worker_pool import LostError, format_host_name, read_parcel, suggest_memory_savings
@@ -38,6 +39,10 @@ LOSS_DETECTION_S = 5.0
 """How long to wait, after a broken connection, for the dead Ray process to become detectable."""
 FIRST_CALL_TIMEOUT_S = 30.0
 """Time limit for a call to a host that has just started."""
+
+
+class HostLeftError(Exception):
+    """A host's machine is gone or going, and the host does not start again."""
 
 
 class ClusterMachine(NamedTuple):
@@ -55,9 +60,9 @@ class RayActorPool:
     ----------
     actor : the class of the actors.
     nodes_of : for each host, the nodes (groups of clients) that it trains.
-    cpus, gpus : the resources that each host reserves.
-    resources : for each host, the custom resources that it reserves in addition.
-    capacity_s : how many seconds a host may wait for free resources.
+    reservations : each host's resources. The pool releases them when it closes.
+    optional : the hosts that leave with their machine, as long as one of them remains. The others wait for a new one.
+    capacity_s : how many seconds a host may wait for free resources, and then take to start.
     notice : called with a message every few seconds during a long wait.
 
     Raises
@@ -72,25 +77,21 @@ class RayActorPool:
         plan: Any,
         data: Any,
         nodes_of: Sequence[Sequence[int]],
+        reservations: Sequence[Reservation],
         *,
-        cpus: float,
-        gpus: float,
-        resources: Sequence[Mapping[str, float]],
+        optional: Iterable[int],
         capacity_s: float,
         notice: NoticeCallback,
     ) -> None:
-        self.plan, self.nodes_of, self.capacity_s, self.notice = plan, nodes_of, capacity_s, notice
-        self.resources = resources
-        self._base_resources = {"CPU": cpus, "GPU": gpus}
+        self.plan, self.capacity_s, self.notice = plan, capacity_s, notice
+        self.nodes_of = list(nodes_of)
+        self.reservations = list(reservations)
+        self.optional = set(optional)
         self.limit_s: float | None = None
-        self._versions = version_check.check_versions([{**self._base_resources, **custom} for custom in resources])
-        self._data = ray.put(attach_class_source_code(data))  # one copy per machine, shared by its hosts
         # Ray must not restart an actor: the new one would silently lack the clients' state.
-        self._actor_class = ray.remote(num_cpus=cpus, num_gpus=gpus, max_restarts=0, scheduling_strategy="SPREAD")(
-            actor
-        )
+        self._actor_class = ray.remote(max_restarts=0)(actor)
         self._heartbeat_prefix = f"fedsim-pulse-{uuid4().hex}"
-        self._cluster = ray_cluster.ClusterFailureDetector("`fedsim resume` continues from the last checkpoint")
+        self.cluster = ray_cluster.ClusterFailureDetector(ray_cluster.RESUME_ADVICE)
         self._oom_kills = count_oom_kills()
         self._pid_and_node_id: dict[int, tuple[int, str]] = {}
         self.local_hosts: set[int] = set()
@@ -99,14 +100,22 @@ class RayActorPool:
         self._test_memory = SharedMemory()
         self._local_packer, self._remote_packer = SharedMemoryPacker(), ObjectStorePacker()
         self._free_ram: dict[str, int] = {}
-        self._departed_before: dict[int, int] = {}
-        self.actors = [self._start_actor(host) for host in range(len(nodes_of))]
+        self.machine_of: dict[int, str] = {}
+        """Ray's id of the machine on which each host was last started."""
+        self._startups: dict[int, Any] = {}
+        self.actors: list[Any] = [None] * len(nodes_of)
+        """Each host's actor, or None if it has left."""
         self.training = ""
         self.hardware = HardwareCheck(notice, plan.is_portable)
         try:
+            self._versions = version_check.check_versions([reservation.needs for reservation in reservations])
+            self._data = ray.put(attach_class_source_code(data))  # one copy per machine, shared by its hosts
             for host in range(len(nodes_of)):
-                self.training = self._wait_for_host_startup(host)
-        except NativeLibraryError:  # The run may start again with PyTorch, and then needs these hosts' resources.
+                self._start_actor(host)
+            for host in range(len(nodes_of)):
+                with suppress(HostLeftError):
+                    self._wait_for_host_startup(host)
+        except BaseException:  # The next run of this Ray session needs the resources.
             self.close()
             raise
 
@@ -122,7 +131,7 @@ class RayActorPool:
     @property
     def shares_memory(self) -> bool:
         """Whether all hosts can read the driver's shared memory, and thus each other's."""
-        return len(self.local_hosts) == len(self.actors)
+        return len(self.local_hosts) == len(self._pid_and_node_id)
 
     def pack(self, values: Mapping[int, Any]) -> dict[int, PickledValueWithArrays]:
         """Return a parcel for each host. A large array is stored once in shared memory, and once for other machines."""
@@ -157,13 +166,15 @@ class RayActorPool:
         machines: dict[str, ClusterMachine] = {}
         for host, (_, node) in sorted(self._pid_and_node_id.items()):
             if node not in machines:
-                machines[node] = ClusterMachine(_find_node_address(node), self._free_ram[node], [])
+                machines[node] = ClusterMachine(ray_cluster.find_address(node), self._free_ram[node], [])
             machines[node].nodes.extend(self.nodes_of[host])
         return list(machines.values())
 
     def call(self, host: int, method: str, *arguments: Any) -> Any:
         """Start a method call in a Ray actor, and return the object reference to wait for."""
-        self._cluster.check()
+        self.cluster.check()
+        if self.actors[host] is None:
+            raise HostLeftError(f"host-{host} was lost with its machine")
         try:
             return getattr(self.actors[host], method).remote(*arguments)
         except OSError as error:
@@ -185,20 +196,22 @@ class RayActorPool:
         heartbeat = HeartbeatMonitor(self._build_heartbeat_key(host))
         while True:
             try:
-                result = ray.get(reference, timeout=1.0)
-                return self.read(host, result) if isinstance(result, ChunkedResult) else result
+                # A `get` that times out cancels the transfer from another machine, which then begins again.
+                if ray.wait([reference], timeout=1.0)[0]:
+                    result = ray.get(reference, timeout=1.0)
+                    return self.read(host, result) if isinstance(result, ChunkedResult) else result
             except GetTimeoutError:
                 pass
             except RayTaskError as error:
                 raise _unwrap_actor_error(error, self.name(host)) from error
             except RayError as error:
                 # A lost cluster looks like a lost host, but then the host cannot be replaced.
-                self._cluster.check(thoroughly=True)
+                self.cluster.check(thoroughly=True)
                 raise self._build_dead_actor_error(host, error) from error
             except OSError as error:
                 raise self._build_connection_error(error) from error
             now = time.monotonic()
-            self._cluster.check()
+            self.cluster.check()
             if now - last_notice > WAIT_NOTICE_S:
                 last_notice = now
                 text = f"waiting for {self.name(host)} to {doing} for {now - began:.0f} s"
@@ -218,23 +231,39 @@ class RayActorPool:
         """
         until = time.monotonic() + LOSS_DETECTION_S
         while time.monotonic() < until:
-            self._cluster.check(thoroughly=True)
+            self.cluster.check(thoroughly=True)
             time.sleep(0.1)
         return ClusterLostError(f"the connection to Ray broke: {error}")
 
+    def may_leave(self, host: int) -> bool:
+        """Return whether the run would continue without a host."""
+        return host in self.optional and len(self.optional) > 1
+
     def replace(self, host: int) -> None:
-        """Kill a Ray actor and start a new one without client state."""
-        self._stop_host(host)
-        self.actors[host] = self._start_actor(host)
+        """Kill a Ray actor and start a new one without client state. An optional host may raise HostLeftError."""
+        self._restart(host)
         self._wait_for_host_startup(host)
+
+    def add(self, reservation: Reservation, nodes: Sequence[int]) -> int:
+        """Begin to start a further host, and return its number. It takes calls once it `has_started`."""
+        host = len(self.actors)
+        self.actors.append(None)
+        self.nodes_of.append(nodes)
+        self.reservations.append(reservation)
+        self._start_actor(host)
+        return host
 
     def close(self) -> None:
         """Kill all Ray actors of the run.
 
         If Ray was started on this machine and has died, the actors are killed later, when Ray's session is cleaned up.
         """
-        for actor in [] if ray_cluster.list_dead_ray_processes() else self.actors:
-            ray.kill(actor, no_restart=True)
+        with suppress(ClusterLostError):
+            self.cluster.check(thoroughly=True)
+            for actor in self.actors:
+                if actor is not None:
+                    ray.kill(actor, no_restart=True)
+            release(self.reservations)
         self.actors = []
         delete_heartbeat_key(self._heartbeat_prefix, is_prefix=True)
         self._test_memory.close()
@@ -244,68 +273,92 @@ class RayActorPool:
     def _build_heartbeat_key(self, host: int) -> str:
         return f"{self._heartbeat_prefix}-{host}"
 
-    def _start_actor(self, host: int) -> Any:
-        self._departed_before[host] = _count_machines_that_left_cluster()
-        actor_class = self._actor_class.options(resources=dict(self.resources[host]))
-        return actor_class.remote(self.plan, self._data, self.nodes_of[host], self._build_heartbeat_key(host))
+    def _start_actor(self, host: int) -> None:
+        reservation = self.reservations[host]
+        custom = dict(reservation.needs)
+        actor_class = self._actor_class.options(
+            num_cpus=custom.pop("CPU", 0),
+            num_gpus=custom.pop("GPU", 0),
+            resources=custom,
+            scheduling_strategy=PlacementGroupSchedulingStrategy(reservation.group, reservation.index),
+        )
+        self.machine_of[host] = reservation.find_machine() or ""
+        self.actors[host] = actor_class.remote(
+            self.plan, self._data, self.nodes_of[host], self._build_heartbeat_key(host)
+        )
+        self._startups[host] = self.actors[host].report_startup.remote()
 
-    def _describe_required_resources(self, host: int) -> str:
-        needs = {**self._base_resources, **self.resources[host]}
-        return ", ".join(f"{amount:g} {name}" for name, amount in needs.items() if amount)
+    def _restart(self, host: int) -> None:
+        self.stop(host)
+        if self.may_leave(host) and not ray_cluster.accepts_work(self.machine_of[host]):
+            self.optional.remove(host)
+            raise HostLeftError(f"host-{host} was lost with its machine")
+        ray_cluster.wait_for_any([self.reservations[host]], self.name(host), self.capacity_s, self.notice)
+        self._start_actor(host)
 
-    def _wait_for_host_startup(self, host: int) -> str:
-        """Wait until a Ray actor (host) has started, and return the description of its training method.
-
-        If a machine leaves the cluster and takes the starting host with it, the host is started again elsewhere.
-
-        Raises
-        ------
-        CapacityError : the cluster has no free resources for the host.
-        ClusterLostError : the host dies while it starts.
-        """
-        reference = self.actors[host].report_startup.remote()
+    def _wait_for_host_startup(self, host: int) -> None:
+        """Wait until a host has started. If its machine leaves meanwhile, it starts elsewhere or leaves too."""
         began = last_notice = time.monotonic()
         while True:
             try:
-                training, process, node, free, hardware = ray.get(reference, timeout=1.0)
-                self._pid_and_node_id[host] = (process, node)
-                # The first host on a machine measures before the others have allocated anything.
-                self._free_ram[node] = max(free, self._free_ram.get(node, 0))
-                self._check_software_versions(host, node)
-                self._check_shared_memory_access(host, node)
-                self.hardware.add(self.name(host), hardware)
-                return str(training)
-            except GetTimeoutError:
-                pass
-            except RayTaskError as error:
-                raise _unwrap_actor_error(error, self.name(host)) from error
-            except RayError as error:
-                self._cluster.check(thoroughly=True)
-                lost = self._build_dead_actor_error(host, error)
-                if lost.kind == "out-of-memory":
-                    raise CapacityError(f"{self.name(host)} cannot start: {lost}") from error
-                if _count_machines_that_left_cluster() > self._departed_before[host]:
-                    self._stop_host(host)
-                    self.actors[host] = self._start_actor(host)
-                elif isinstance(error, ActorUnavailableError):  # Ray does not know yet what happened to the host
-                    time.sleep(1.0)
-                else:
-                    # A likely cause is a machine that joined late and lacks fedsim. This check names it.
-                    version_check.check_versions([{**self._base_resources, **self.resources[host]}])
-                    raise ClusterLostError(f"{self.name(host)} cannot start: {lost}") from error
-                reference = self.actors[host].report_startup.remote()
-            except OSError as error:
-                raise self._build_connection_error(error) from error
-            self._cluster.check()
+                if self.has_started(host, wait_s=1.0):
+                    return
+            except HostLeftError:
+                self._restart(host)
+                began = time.monotonic()
             now = time.monotonic()
-            waited = f"waiting for {self.name(host)} to start for {now - began:.0f} s"
-            waiting = f"{waited}: it needs {self._describe_required_resources(host)}, {_describe_free_resources()}"
+            address = ray_cluster.find_address(self.machine_of[host])
+            waiting = f"{self.name(host)} has its resources on {address}, and has been starting for {now - began:.0f} s"
             if now - began > self.capacity_s:
-                advice = "lower `engine.hosts` or `engine.gpus_per_host`"
-                raise CapacityError(f"{waiting}; {advice} (engine.capacity_timeout_s is {self.capacity_s:g})")
+                cause = "that machine is slow to import PyTorch, or to load the data and the model"
+                raise CapacityError(f"{waiting}; {cause}; raise engine.capacity_timeout_s (now {self.capacity_s:g})")
             if now - last_notice > WAIT_NOTICE_S:
                 last_notice = now
                 self.notice(waiting, kind="waiting", host=f"host-{host}")
+
+    def has_started(self, host: int, wait_s: float = 0.0) -> bool:
+        """Return whether a starting host is ready, and has passed the checks of its machine.
+
+        Raises
+        ------
+        HostLeftError : its machine accepts no more work.
+        FedsimError : it cannot start there.
+        """
+        try:
+            self.training, process, node, free, hardware = ray.get(self._startups[host], timeout=wait_s)
+            self._pid_and_node_id[host] = (process, node)
+            self.machine_of[host] = node
+            # The first host on a machine measures before the others have allocated anything.
+            self._free_ram[node] = max(free, self._free_ram.get(node, 0))
+            self._check_software_versions(host, node)
+            self._check_shared_memory_access(host, node)
+            self.hardware.add(self.name(host), hardware)
+            return True
+        except GetTimeoutError:
+            self._check_machine(host)
+        except RayTaskError as error:
+            raise _unwrap_actor_error(error, self.name(host)) from error
+        except RayError as error:
+            self._check_machine(host)
+            lost = self._build_dead_actor_error(host, error)
+            if lost.kind == "out-of-memory":
+                raise CapacityError(f"{self.name(host)} cannot start: {lost}") from error
+            if not isinstance(error, ActorUnavailableError):
+                # A likely cause is a machine that joined late and lacks fedsim. This check names it.
+                version_check.check_versions([self.reservations[host].needs])
+                self._check_machine(host)
+                raise ClusterLostError(f"{self.name(host)} cannot start: {lost}") from error
+            # Ray does not know yet what happened to the host.
+            time.sleep(wait_s)
+            self._startups[host] = self.actors[host].report_startup.remote()
+        except OSError as error:
+            raise self._build_connection_error(error) from error
+        return False
+
+    def _check_machine(self, host: int) -> None:
+        self.cluster.check(thoroughly=True)
+        if not ray_cluster.accepts_work(self.machine_of[host]):
+            raise HostLeftError(f"host-{host} was lost with its machine")
 
     def _check_shared_memory_access(self, host: int, node: str) -> None:
         """Test whether a Ray actor can read the main process's shared memory, and record the result."""
@@ -323,11 +376,13 @@ class RayActorPool:
             versions = ray.get(
                 self.actors[host].read_software_versions.remote(), timeout=version_check.REPORT_TIMEOUT_S
             )
-            self._versions.check(node, _find_node_address(node), versions)
+            self._versions.check(node, ray_cluster.find_address(node), versions)
 
-    def _stop_host(self, host: int) -> None:
+    def stop(self, host: int) -> None:
         """Kill a Ray actor and its operating system process."""
-        ray.kill(self.actors[host], no_restart=True)
+        if self.actors[host] is not None:
+            ray.kill(self.actors[host], no_restart=True)
+        self.actors[host] = None
         process, node = self._pid_and_node_id.pop(host, (0, ""))
         self.local_hosts.discard(host)
         self.reader.unmap_segment(process)
@@ -338,9 +393,9 @@ class RayActorPool:
             _kill_ray_process(process)
             return
         same_machine = NodeAffinitySchedulingStrategy(node, soft=False)
-        ray.remote(num_cpus=0, max_retries=0)(_kill_ray_process).options(scheduling_strategy=same_machine).remote(
-            process
-        )
+        kill = ray.remote(num_cpus=0, max_retries=0)(_kill_ray_process)
+        if ray_cluster.accepts_work(node):
+            kill.options(scheduling_strategy=same_machine).remote(process)
 
     def _build_dead_actor_error(self, host: int, error: RayError) -> LostError:
         """Return the error for a Ray actor that has died. It distinguishes running out of memory from other causes."""
@@ -351,40 +406,16 @@ class RayActorPool:
             self._oom_kills = kills
             return LostError(
                 "out-of-memory",
-                f"{self.name(host)} ran out of memory; {suggest_memory_savings(self.plan, len(self.nodes_of))}",
+                f"{self.name(host)} ran out of memory; {suggest_memory_savings(self.plan, len(self._pid_and_node_id))}",
             )
         detail = reason.rpartition("The actor ")[2].partition(". ")[0][:160]
         return LostError("host-lost", f"{self.name(host)} was lost ({type(error).__name__}: {detail})")
-
-
-def _list_ray_nodes() -> list[dict[str, Any]]:
-    nodes: Callable[[], list[dict[str, Any]]] = ray.nodes
-    return nodes()
-
-
-def _find_node_address(node: str) -> str:
-    return str(
-        next((machine["NodeManagerAddress"] for machine in _list_ray_nodes() if machine["NodeID"] == node), node)
-    )
-
-
-def _count_machines_that_left_cluster() -> int:
-    return sum(not machine["Alive"] for machine in _list_ray_nodes())
 
 
 def _kill_ray_process(process: int) -> None:
     if "ray" in read_command_line(process):  # the ID may have been reused by another process
         with suppress(OSError):
             os.kill(process, signal.SIGKILL)
-
-
-def _describe_free_resources() -> str:
-    """Describe the Ray cluster's free CPUs and GPUs, for a message about waiting for resources."""
-    cluster_resources: Callable[[], dict[str, float]] = ray.cluster_resources
-    available_resources: Callable[[], dict[str, float]] = ray.available_resources
-    total, free = cluster_resources(), available_resources()
-    parts = [f"{free.get(key, 0.0):g} of {total.get(key, 0.0):g} {key}" for key in ("CPU", "GPU") if total.get(key)]
-    return f"and {' and '.join(parts)} are free" if parts else "and the cluster has no CPU or GPU"
 
 
 def _unwrap_actor_error(error: RayTaskError, where: str) -> FedsimError:

@@ -56,12 +56,3 @@ def read_free_resources() -> dict[str, Resources]:
         free[machine] = {name: min(amount, left.get(name, 0.0)) for name, amount in totals[machine].items()}
         left |= {name: left.get(name, 0.0) - amount for name, amount in free[machine].items()}
     return free
-
-
-def delete_key(key: str, timeout_s: float) -> None:
-    """Delete a key from the cluster's control store. The fallback leaves it there."""
-    with _falling_back("whether it deleted a key"):
-        from ray.experimental import internal_kv
-
-        store: Any = internal_kv
-        store.internal_kv_get_gcs_client().internal_kv_del(key.encode(), False, None, timeout=timeout_s)

@@ -7,12 +7,14 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.backends.grid import NodeGrid, NoticeCallback, ignore_status_message
 from fedsim.clients import gpu, reproducible_numerics
 from fedsim.core import PeerRule
+from fedsim.core.idle_cores import using_idle_cores
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.run.auto_engine import PRETRAINED_FLOPS, choose_engine
@@ -22,7 +24,12 @@ from fedsim.engine.run.gpu_hosts import (
     require_cuda_if_requested,
     suggest_gpu,
 )
-from fedsim.engine.run.host_count import find_host_limit, reject_hosts_beyond_ram, report_idle_gpus
+from fedsim.engine.run.host_count import (
+    count_cores_of_local_hosts,
+    find_host_limit,
+    reject_hosts_beyond_ram,
+    report_idle_gpus,
+)
 from fedsim.engine.run.memory_capacity import (
     CLUSTER_RAM,
     check_cluster_ram_capacity,
@@ -86,7 +93,8 @@ def open_training_backend(
             check_cluster_ram_capacity(experiment, state_estimate, grid.hosts.list_machines())
         report_idle_gpus(experiment, grid, notice or ignore_status_message)
         grid.choice_reason, grid.predicted_memory = reason, estimate_memory_footprint(experiment, state_estimate)
-        yield grid
+        with using_idle_cores(count_cores_of_local_hosts(grid)):
+            yield grid
 
 
 def _open_engine_backend(
@@ -184,8 +192,10 @@ def _open_ray_backend(
         reject_hosts_beyond_ram(cores)
     with nullcontext(ray) if ray is not None else open_ray_session(engine.address, cores, folder / "ray.log", notice):
         from fedsim.backends.ray.cluster import choose_number_of_hosts, count_hosts_on_idle_resources
+        from fedsim.backends.ray.cluster_grid import ClusterGrid
         from fedsim.backends.ray.grid import RayGrid
 
+        max_hosts = at_most
         if engine.classes:
             # Hosts beyond one per remaining node are optional. They must not take the room of a class.
             idle = count_hosts_on_idle_resources(engine.gpus_per_host, engine.resources, engine.classes)
@@ -206,7 +216,9 @@ def _open_ray_backend(
             )
         else:
             hosts, plan = placement.hosts, replace(plan, gpu_share=placement.memory_fraction)
-        grid = RayGrid(
+        is_elastic = engine.hosts == "auto" or (engine.hosts is None and placement is not None)
+        create = RayGrid if local else partial(ClusterGrid, max_hosts=max_hosts if is_elastic else None)
+        grid = create(
             plan,
             experiment.data,
             experiment.estimate_node_training_costs(),

@@ -46,6 +46,11 @@ def check_storage(
     has_files = scenario.memory.tier == "disk" and any(one.is_large for one in experiment.client_state.arrays.values())
     if on_cluster and has_files and (problem := _find_sharing_problem(grid, writers, folder)):
         raise ScenarioError(f"memory.tier: {problem}; set --out to a folder that all machines share, or use `ram`")
+    if writers and isinstance(grid, WorkerPoolGrid):
+        place = _find_existing_parent(checkpoints) if isinstance(checkpoints, Path) else checkpoints.parent
+        grid.shared_folders = [
+            path for path, is_needed in ((folder, has_files), (place, needs_checkpoints)) if is_needed
+        ]
     if isinstance(checkpoints, RemoteCheckpointFolder):
         if isinstance(grid, WorkerPoolGrid):
             # Hosts upload their own files, and their machines may lack the driver's credentials.
@@ -56,10 +61,13 @@ def check_storage(
         warn(f"an interruption cannot save a checkpoint, because {problem}; {SHARING_ADVICE}")
 
 
+def _find_existing_parent(folder: Path) -> Path:
+    return next(path for path in (folder, *folder.parents) if path.exists()).absolute()
+
+
 def _find_sharing_problem(grid: NodeGrid, nodes: Sequence[int], folder: Path) -> str | None:
     # A host may have a folder of its own at the same path, but not with this random name in it.
-    existing = next(path for path in (folder, *folder.parents) if path.exists())
-    trial = existing / f".access-{secrets.token_hex(8)}{TEMPORARY_SUFFIX}"
+    trial = _find_existing_parent(folder) / f".access-{secrets.token_hex(8)}{TEMPORARY_SUFFIX}"
     with reporting_disk_errors(folder):
         trial.mkdir()
     try:
