@@ -78,14 +78,21 @@ def time_rounds(scenario: dict[str, Any], folder: Path, **overrides: Any) -> tup
     return np.diff(ends[1:]).tolist(), run
 
 
-def report(counts: Sequence[int], folder: Path, address: str | None) -> None:
+def draw_clients(rounds: int) -> tuple[np.ndarray, list[list[int]]]:
+    """Return the clients' sizes, and the cohort of each round."""
     generator = np.random.default_rng(1)
     sizes = generator.lognormal(4.5, 0.6, CLIENTS).astype(np.int64) + 1
-    cohorts = [sorted(generator.choice(CLIENTS, COHORT, replace=False).tolist()) for _ in range(ROUNDS)]
+    cohorts = [sorted(generator.choice(CLIENTS, COHORT, replace=False).tolist()) for _ in range(rounds)]
+    return sizes, cohorts
+
+
+def report(counts: Sequence[int], strategies: Sequence[str], folder: Path, address: str | None) -> None:
+    sizes, cohorts = draw_clients(ROUNDS)
     scenario = build_scenario(folder, sizes, cohorts, seconds=EXAMPLE_S)
     engine = {"kind": "processes"} if address is None else {"kind": "ray", "address": address}
     print("strategy  hosts  machines  share of the ideal  speedup  ideal speedup")
-    for name, strategy in STRATEGIES.items():
+    for name in strategies:
+        strategy = STRATEGIES[name]
         awake = scenario | {"model": scenario["model"] | {"seconds": 0.0}}
         serial = time_rounds(awake, folder, strategy=strategy, engine={"kind": "serial"})[1]
         for hosts in counts:
@@ -101,14 +108,14 @@ def report(counts: Sequence[int], folder: Path, address: str | None) -> None:
             )
 
 
-def report_on_cluster(counts: Sequence[int]) -> None:
-    """Run `report` on the first of two machines, which are network namespaces with equally many CPUs for Ray."""
+def report_on_cluster(part: str, counts: Sequence[int], strategies: Sequence[str]) -> None:
+    """Run a part on the first of two machines, which are network namespaces with equally many CPUs for Ray."""
     from tests.cluster.namespaces import PORT, network
 
     cpus = f"--num-cpus={-(-max(counts) // 2)}"
     with network() as net:
         head = net.head(cpus)
         net.worker("second", cpus)
-        command = "-m", "benchmarks.hosts", "sleeping", "--address", f"{head.address}:{PORT}", "--hosts", *counts
-        if head.start(sys.executable, *command, stdout=None).wait():
+        command = "-m", "benchmarks.hosts", part, "--address", f"{head.address}:{PORT}", "--hosts", *counts
+        if head.start(sys.executable, *command, "--strategies", *strategies, stdout=None).wait():
             sys.exit((net.folder / "log").read_text())
