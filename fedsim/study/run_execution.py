@@ -107,16 +107,18 @@ class PlannedRun:
     # A run trains directly in the study's worker process in three cases. (1) It has `engine.kind: auto`. (2) It uses a
     # GPU of this machine, and sets neither the hosts nor their share of a GPU. The worker then starts CUDA and uploads
     # the data only once for all its runs. (3) It runs on the Ray cluster at `cluster_address`, and sets neither the
-    # hosts nor their resources.
+    # number of hosts nor classes. If it needs GPUs or resources there, it keeps its engine, which says so.
     def __post_init__(self) -> None:
         engine = self.scenario.engine
         if isinstance(engine, AutoEngine):
             engine = engine.equivalent_ray_engine or to_serial_engine(engine)
         if isinstance(engine, MultiprocessEngine | RayEngine) and _can_use_any_local_gpu(engine):
             engine = to_serial_engine(engine)
-        if isinstance(engine, RayEngine) and engine.address != "local" and not engine.requests_hosts_gpus_or_resources:
-            object.__setattr__(self, "cluster_address", engine.address)
-            engine = to_serial_engine(engine)
+        if isinstance(engine, RayEngine) and engine.address != "local":
+            if not isinstance(engine.hosts, int) and not engine.classes:
+                object.__setattr__(self, "cluster_address", engine.address)
+            if not engine.requests_hosts_gpus_or_resources:
+                engine = to_serial_engine(engine)
         object.__setattr__(self, "scenario", replace(self.scenario, engine=engine))
 
     @classmethod

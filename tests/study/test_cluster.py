@@ -19,7 +19,7 @@ from fedsim.scenario import from_dict
 from fedsim.store.database import Store
 from fedsim.study.cluster import dispatch
 from fedsim.study.run_execution import PlannedRun
-from fedsim.study.sweep import SweepRun, sweep
+from fedsim.study.sweep import sweep
 from fedsim.system.signals import Stopped, get_stop_signals
 
 PLUGIN = '''
@@ -75,7 +75,10 @@ def read_results(folder: Path) -> dict[str, Any]:
         ({"kind": "auto", "address": "10.0.0.1:6379"}, "10.0.0.1:6379", "serial"),
         ({"kind": "ray", "address": "auto", "hosts": "auto"}, "auto", "serial"),
         ({"kind": "ray", "address": "auto", "hosts": 2}, None, "ray"),
-        ({"kind": "ray", "address": "auto", "gpus_per_host": 1}, None, "ray"),
+        ({"kind": "ray", "address": "auto", "gpus_per_host": 0.5}, "auto", "ray"),
+        ({"kind": "auto", "address": "auto", "device": "cuda"}, "auto", "ray"),
+        ({"kind": "auto", "address": "auto", "device": "auto"}, "auto", "ray"),
+        ({"kind": "auto", "address": "auto", "device": "cuda", "hosts": 2}, None, "ray"),
         ({"kind": "ray"}, None, "ray"),
     ],
 )
@@ -87,24 +90,20 @@ def test_runs_go_to_the_cluster_unless_they_specify_hosts(
 
 
 @pytest.mark.ray
-def test_cluster_study_equals_a_local_one_and_transfers_its_files(
+@pytest.mark.usefixtures("quick_studies")
+def test_cluster_study_equals_a_local_one(
     cluster: str, scenario: dict[str, Any], tmp_path: Path
 ) -> None:
     scenario |= {"sweep": {"client.lr": [0.1, 0.05, 3e38], "seed": [1, 2, 3, 4]}}
     sweep(scenario, out=tmp_path / "here")
     messages: list[str] = []
-
-    def delete_data(_: SweepRun) -> None:
-        (tmp_path / "data.npz").unlink(missing_ok=True)  # Later tasks must get the file from the cluster.
-
     there = sweep(
         scenario | {"engine": {"kind": "auto", "address": cluster}},
         out=tmp_path / "there",
         parallel=1,
-        on_result=delete_data,
         on_progress=messages.append,
     )
-    assert re.fullmatch(rf"12 runs .*2 x 6.*{re.escape(cluster)}", "\n".join(messages))
+    assert re.fullmatch(rf"12 runs .*2 x 6.*{re.escape(cluster)}", messages[0])
     assert [point.outcome.status for point in there.points if point.outcome] == ["completed"] * 8 + ["diverged"] * 4
     assert read_results(tmp_path / "there") == read_results(tmp_path / "here")
     with Store(tmp_path / "fedsim.db", create=False) as store:
@@ -139,8 +138,8 @@ def test_run_that_kills_its_process_does_not_fail_the_others(
     assert good is not None
     assert bad is not None
     assert (good.status, bad.status, bad.exit_code) == ("completed", "failed", 1)
-    assert "WorkerCrashedError" in bad.error
-    assert "WorkerCrashedError" in messages[1]
+    assert "ActorDiedError" in bad.error
+    assert "ActorDiedError" in "".join(messages)
 
 
 @pytest.mark.ray

@@ -1,1 +1,5 @@
-"""Execute the runs of a comparison or sweep as tasks on a Ray cluster, and copy their folders to the driver."""
+"""Execute the runs of a study on a Ray cluster, each whole run in one worker.
+
+On the driver, `dispatch` hands out the runs, `pool` keeps the workers, and `returned_runs` stores what they report.
+`remote_task` is the worker, and `file_transfer` brings it the input files.
+"""

@@ -1,21 +1,24 @@
-"""Keep the Ray connection open between the stages of a study, so that Ray's workers need not import PyTorch again."""
+"""Keep a cluster's connection and workers between the stages of a study, so that each worker starts only once."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
+from typing import Any, TypeVar
+
+K = TypeVar("K")
+T = TypeVar("T")
 
 
 class _OpenRaySession:
-    """A connection to Ray that stays open between runs. It remembers the address of the Ray cluster, if any."""
-
     def __init__(self) -> None:
-        self.address: str | None = None
+        self.key: object = None
+        self.connection: Any = None
         self.stack = ExitStack()
 
     def close(self) -> None:
-        self.address = None
+        self.key = self.connection = None
         self.stack.close()
 
 
@@ -45,22 +48,19 @@ def disconnect_from_ray() -> None:
 
 
 @contextmanager
-def connected_to_cluster(address: str) -> Iterator[None]:
-    """Connect to the Ray cluster at `address` for a `with` block, or reuse the session that a study keeps open.
-
-    Raises
-    ------
-    ClusterLostError : the cluster is unreachable, or has another version of Ray or Python.
-    """
-    from fedsim.backends.ray.session import open_ray_session
-
+def connected_to_cluster(key: K, connect: Callable[[K], AbstractContextManager[T]]) -> Iterator[T]:
+    """Enter `connect(key)`, unless the study has kept that connection open. An exception closes it."""
     session = _open_session.get()
     if session is None:
-        with open_ray_session(address, 1):
-            yield
+        with connect(key) as connection:
+            yield connection
         return
-    if session.address != address:
+    if session.key != key:
         session.close()
-        session.stack.enter_context(open_ray_session(address, 1))
-        session.address = address
-    yield
+        session.connection = session.stack.enter_context(connect(key))
+        session.key = key
+    try:
+        yield session.connection
+    except BaseException:
+        session.close()
+        raise

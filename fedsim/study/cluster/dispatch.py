@@ -1,46 +1,38 @@
-"""Send the runs of a comparison or sweep to a Ray cluster in groups, and retry the groups whose process dies.
+"""Hand the runs of a study to the workers on a Ray cluster, and retry the runs whose worker is lost.
 
-One Ray task uses one core. It trains a group of runs together, in a temporary folder on its machine. When the
-task ends, the driver stores the run folders and writes their metrics to the study's database. A finished run is
-therefore never lost, whichever process is killed afterward.
+A task is one run, or a group of small runs that train in shared batches. A worker has one task at a time. The driver
+stores each run as it ends, so a finished run is never lost, whichever process is killed afterward.
 """
 
 from __future__ import annotations
 
 import logging
+import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import Any
 
 from fedsim.analysis.run_result import RunResult
-from fedsim.core import ClusterLostError, FedsimError
-from fedsim.core.config.input_files import resolve_path
-from fedsim.engine.run.folder import SCENARIO_FILE
-from fedsim.metrics.spool import SPOOL_FILE
+from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.scenario import RayEngine, Scenario
-from fedsim.scenario.plugins import collect_plugin_sources
-from fedsim.store.sink import write_spool_file_to_database
 from fedsim.study.cluster.connection import connected_to_cluster
-from fedsim.study.cluster.file_transfer import InputFileUploader, read_run_files_for_transfer, replace_run_folder_files
-from fedsim.study.cluster.remote_task import RayTaskInput, RemoteRunResult, run_remote_task
+from fedsim.study.cluster.pool import POLL_S, Worker, WorkerPool, open_pool
+from fedsim.study.cluster.remote_task import Machine, RayTaskInput, RunReport, TaskReport
+from fedsim.study.cluster.returned_runs import Deliveries, ReturnedRun, build_worker_scenario, check_sinks
 from fedsim.study.lanes import MAX_RUNS_PER_GROUP, RunBatchingPlan, group_runs_for_batching
 from fedsim.study.run_execution import (
     CRASH_EXIT_CODE,
-    DATABASE_FILE,
     ExecutableRun,
     JobsByIndex,
     ResultCallback,
     clean_up_after_killed_study,
     read_summary_or_empty,
-    with_shared_results_database,
 )
+from fedsim.system.cuda_errors import is_sticky_cuda_error
 from fedsim.system.signals import StopSignals
-
-if TYPE_CHECKING:
-    from fedsim.backends.ray.version_check import VersionCheck
 
 log = logging.getLogger(__name__)
 
@@ -66,46 +58,49 @@ def run_on_cluster(
     signals: StopSignals,
     on_result: ResultCallback,
     on_progress: ProgressCallback | None = None,
-) -> None:
-    """Execute a study's runs on a Ray cluster, with at most `parallel` tasks at a time (None: one task per core).
+) -> JobsByIndex:
+    """Execute a study's runs on a Ray cluster, with at most `parallel` workers (None: as many as fit).
 
-    If the cluster has an autoscaler, fedsim asks it for `parallel` cores, or by default for one core per run.
+    Return the runs with a Ray engine that no worker can begin alone, for example because only the driver can load their
+    data. The caller executes them like single runs.
 
     Raises
     ------
+    ScenarioError : a tracker cannot be used.
     ClusterLostError : the cluster is unreachable, has other software versions, or is lost.
-    CapacityError : the cluster has no core, and none joins in time.
+    CapacityError : no machine has what a worker needs, and none joins in time.
     Stopped : the user interrupted the study. The machines have saved their runs.
     """
     report = on_progress or log.info
-    with signals.install_handlers(), connected_to_cluster(address):
-        from fedsim.backends.ray.version_check import check_versions
+    check_sinks(job.scenario for job in jobs.values())
+    for folder in {job.folder.parent for job in jobs.values()}:
+        clean_up_after_killed_study(folder)
+    engines = {index: _describe_workers(address, job) for index, job in jobs.items()}
+    declined: JobsByIndex = {}
+    for engine in {repr(engine): engine for engine in engines.values()}.values():
+        indices = [index for index in jobs if repr(engines[index]) == repr(engine)]
+        with (
+            signals.install_handlers(),
+            closing(Deliveries()) as deliveries,
+            connected_to_cluster(engine, partial(open_pool, report=report)) as pool,
+        ):
+            signals.reinstall_handlers()  # Ray has replaced the signal handlers.
+            limit = min(len(indices), parallel or len(indices))
+            scenarios = [build_worker_scenario(jobs[index].scenario, pool.device) for index in indices]
+            grouping = group_runs_into_tasks(scenarios, pool.wait_for_capacity(limit), lanes=lanes)
+            where = f"the cluster at {address}{', with GPUs' if pool.device == 'cuda' else ''}"
+            report(f"{grouping}{' of' if grouping.num_processes > 1 else ', on'} {where}")
+            groups = [{indices[number]: jobs[indices[number]] for number in group} for group in grouping.groups]
+            declined |= _Dispatcher(pool, deliveries, limit, on_result, report).run(groups, signals)
+    return declined
 
-        signals.reinstall_handlers()  # Ray has replaced the signal handlers.
-        cores = _count_cluster_cores(min(len(jobs), parallel or len(jobs)), report, grow=True)
-        dispatcher = _ClusterRunDispatcher(check_versions(), parallel, signals, on_result, report)
-        grouping = group_runs_into_tasks([job.scenario for job in jobs.values()], cores, lanes=lanes)
-        indices = list(jobs)
-        report(f"{grouping}{' of' if grouping.num_processes > 1 else ', on'} the cluster at {address}")
-        dispatcher.run(
-            [{indices[number]: jobs[indices[number]] for number in group} for group in grouping.groups], cores
-        )
 
-
-def _count_cluster_cores(wanted: int, report: ProgressCallback, *, grow: bool) -> int:
-    """Return the number of CPU cores in the Ray cluster, or `wanted` if the cluster has more cores than that.
-
-    The function waits until the cluster has at least one core. If `grow` is True, it also asks Ray's autoscaler for
-    more cores and waits for them.
-    """
-    from fedsim.backends.ray.cluster import choose_number_of_hosts
-
-    def notice(text: str, **_: Any) -> None:
-        report(text)
-
-    return choose_number_of_hosts(
-        "auto", wanted, 0.0, {}, capacity_timeout_s=RayEngine.capacity_timeout_s, notice=notice, grow=grow
-    )
+def _describe_workers(address: str, job: ExecutableRun) -> RayEngine:
+    """Return an engine that is equal for runs that can share workers."""
+    engine = job.scenario.engine
+    if not isinstance(engine, RayEngine):
+        return RayEngine(address=address)
+    return replace(engine, nodes=None, hosts=None)
 
 
 def group_runs_into_tasks(scenarios: list[Scenario], cores: int, *, lanes: bool) -> RunBatchingPlan:
@@ -122,182 +117,212 @@ def group_runs_into_tasks(scenarios: list[Scenario], cores: int, *, lanes: bool)
 
 
 @dataclass(frozen=True)
-class _RunsInOneRayTask:
-    """Runs that are sent to the cluster as one Ray task, and the number of times that their process has died."""
+class _Group:
+    """Runs that train together. `losses` has the machine's id for each time that their process died."""
 
     jobs: JobsByIndex
-    lost: int = 0
+    losses: tuple[str, ...] = ()
 
 
-class _ClusterRunDispatcher:
-    """Sends the training runs of a comparison or sweep to a Ray cluster, and saves their results on this machine."""
+@dataclass(frozen=True)
+class _Task:
+    number: int
+    worker: Worker
+    machine: Machine
+    runs: dict[int, ReturnedRun]
+    losses: tuple[str, ...]
 
+
+class _Dispatcher:
     def __init__(
-        self,
-        versions: VersionCheck,
-        parallel: int | None,
-        signals: StopSignals,
-        on_result: ResultCallback,
-        report: ProgressCallback,
+        self, pool: WorkerPool, deliveries: Deliveries, limit: int, on_result: ResultCallback, report: ProgressCallback
     ) -> None:
-        import ray
+        self._pool = pool
+        self._ray = pool.ray
+        self._deliveries = deliveries
+        self._limit = limit
+        self._on_result = on_result
+        self._report = report
+        self._waiting: deque[_Group] = deque()
+        self._running: dict[Any, _Task] = {}
+        self._declined: JobsByIndex = {}
 
-        from fedsim.backends.ray.cluster import ClusterFailureDetector
-
-        self._versions, self._parallel, self._signals = versions, parallel, signals
-        self._on_result, self._report = on_result, report
-        # Ray's retries are off, because this class counts the losses of each run.
-        self._task: Any = ray.remote(num_cpus=1, max_retries=0, scheduling_strategy="SPREAD")(run_remote_task)
-        self._loss_detector = ClusterFailureDetector("run the same command again to continue with the remaining runs")
-        self._inputs = InputFileUploader(ray.put)
-        self._running: dict[Any, _RunsInOneRayTask] = {}
-        self._store_failed = False
-
-    def run(self, groups: list[JobsByIndex], cores: int) -> None:
-        """Send groups of training runs to the Ray cluster, and wait until all runs have ended.
-
-        `cores` is the number of CPU cores that the cluster has at the start.
-        """
-        import ray
-
-        for folder in {job.folder.parent for jobs in groups for job in jobs.values()}:
-            clean_up_after_killed_study(folder)
-        waiting = deque(map(_RunsInOneRayTask, groups))
+    def run(self, groups: list[JobsByIndex], signals: StopSignals) -> JobsByIndex:
+        pool = self._pool
+        self._waiting.extend(map(_Group, groups))
         try:
-            while waiting or self._running:
-                remaining = len(waiting) + len(self._running)
-                # Machines that join are used. If machines leave, the surplus tasks wait in Ray's queue, which makes
-                # an autoscaler replace the machines.
-                cores = max(
-                    cores, _count_cluster_cores(min(remaining, self._parallel or remaining), self._report, grow=False)
-                )
-                while waiting and len(self._running) < cores:
-                    self._submit_run_group_to_ray(waiting.popleft())
-                ready, _ = ray.wait(list(self._running), num_returns=1, timeout=1.0)
-                self._loss_detector.check()
-                for task in ready:
-                    with self._signals.defer_signals():  # Store finished runs even if a signal arrives.
-                        waiting.extend(self._receive_results(task))
+            while self._waiting or self._running:
+                with signals.defer_signals():
+                    pool.resize(min(self._limit, len(self._waiting) + len(self._running)))
+                    self._give_work()
+                starting = [worker.started for worker in pool.workers if worker.machine is None]
+                calls = [*self._running, pool.mail, *starting]
+                ready, _ = self._ray.wait(calls, timeout=POLL_S)
+                with signals.defer_signals():  # Store finished runs even if a signal arrives.
+                    if pool.mail in ready:
+                        self._receive_progress()
+                    elif ready and ready[0] in self._running:
+                        self._receive_results(ready[0])
         except ClusterLostError:  # The machines cannot be asked to save.
             raise
         except BaseException:
-            with self._signals.defer_signals():
-                self._interrupt_ray_tasks()
+            with signals.defer_signals():
+                self._interrupt_tasks()
             raise
+        finally:
+            for task in self._running.values():
+                _close_runs(task)
+        return self._declined
 
-    def _submit_run_group_to_ray(self, group: _RunsInOneRayTask) -> None:
-        jobs = {
-            index: replace(job, scenario=_point_scenario_to_study_database(job)) for index, job in group.jobs.items()
-        }
-        paths = {file.path for job in jobs.values() for file in job.inputs if file.is_copied_to_other_machines}
-        paths |= {str(path) for job in jobs.values() for path in collect_plugin_sources(job.scenario).values()}
-        partial_runs = {
-            index: read_run_files_for_transfer(job.folder)
-            for index, job in jobs.items()
-            if not job.overwrite and (job.folder / SCENARIO_FILE).is_file()
-        }
-        task = RayTaskInput(
-            jobs,
-            partial_runs,
-            self._inputs.upload_and_get_ray_references(sorted(paths)),
-            str(Path.home()),
-            self._versions,
-        )
-        self._running[self._task.remote(task)] = group
+    def _give_work(self) -> None:
+        for worker in self._pool.list_idle():
+            if self._waiting and len(self._running) < self._limit:
+                self._submit(self._waiting.popleft(), worker)
 
-    def _receive_results(self, task: Any) -> Iterator[_RunsInOneRayTask]:
-        """Save the results that a Ray worker returned for a group of runs, and yield any runs that must be retried."""
-        import ray
-        from ray.exceptions import RayError, RayTaskError
+    def _submit(self, group: _Group, worker: Worker) -> None:
+        assert worker.machine is not None
+        runs = {index: ReturnedRun(job, self._deliveries) for index, job in group.jobs.items()}
+        jobs = {}
+        begun = {}
+        for index, job in group.jobs.items():
+            scenario = build_worker_scenario(job.scenario, self._pool.device)
+            jobs[index] = replace(job, scenario=scenario, folder=job.folder.absolute())
+            if files := runs[index].read_partial_files(scenario):
+                begun[index] = files
+        number = next(self._pool.numbers)
+        inputs = self._pool.inputs.upload_files(jobs.values())
+        call = worker.actor.train.remote(RayTaskInput(number, jobs, begun, inputs))
+        worker.idle_since = None
+        self._running[call] = _Task(number, worker, worker.machine, runs, group.losses)
 
-        group = self._running.pop(task)
+    def _receive_progress(self) -> None:
+        pool = self._pool
         try:
-            runs: Mapping[int, RemoteRunResult] = ray.get(task)
-        except RayTaskError as error:
-            if isinstance(error.cause, FedsimError):
-                raise error.cause from error
-            yield from self._retry_runs_after_worker_crash(group, f"{type(error.cause).__name__}: {error.cause}")
-        except RayError as error:
-            self._loss_detector.check(thoroughly=True)
-            yield from self._retry_runs_after_worker_crash(
-                group, f"{type(error).__name__}: {' '.join(str(error).split())[:160]}"
-            )
+            (content,) = self._ray.get(pool.mail)
+        except self._ray.exceptions.RayError as error:
+            pool.failures.check(thoroughly=True)
+            raise ClusterLostError(f"a process of the study was lost ({error}); run the same command again") from error
+        pool.mail = pool.mailbox.take.remote()
+        # The end of the task reports a lost worker or a folder that cannot be written.
+        with suppress(self._ray.exceptions.RayError, FedsimError):
+            report: TaskReport = self._ray.get(content)
+            for task in self._running.values():
+                if task.number == report.number:
+                    pool.note_hardware(task.machine, report.hardware)
+                    for index, run in report.runs.items():
+                        task.runs[index].store(run)
+
+    def _receive_results(self, call: Any) -> None:
+        task = self._running.pop(call)
+        try:
+            report: TaskReport = self._ray.get(call)
+        except self._ray.exceptions.RayError as error:
+            self._handle_failure(task, error)
         else:
-            stopped = {}
-            for index, run in runs.items():
-                result = self._save_finished_run(group.jobs[index], run)
-                if run.status == "interrupted":
-                    stopped[index] = group.jobs[index]
-                else:
-                    self._on_result(index, result)
-            if stopped:
-                yield from self._retry_runs_after_worker_crash(
-                    replace(group, jobs=stopped), "the process received a stop signal"
-                )
+            self._handle_report(task, report)
+        finally:
+            _close_runs(task)
 
-    def _retry_runs_after_worker_crash(self, group: _RunsInOneRayTask, cause: str) -> Iterator[_RunsInOneRayTask]:
-        """Yield the groups of runs to send to the cluster again after their process died.
-
-        The runs are first retried together and then one by one, so that only the run that causes the crash fails.
-        """
-        lost, count = group.lost + 1, len(group.jobs)
-        if lost < (MAX_GROUP_ATTEMPTS if count > 1 else MAX_RUN_ATTEMPTS):
-            self._report(f"restarting {count} runs, because their process on the cluster was lost: {cause}")
-            yield replace(group, lost=lost)
-        elif count > 1:
-            self._report(f"restarting {count} runs separately, because their process was lost again: {cause}")
-            yield from (_RunsInOneRayTask({index: job}) for index, job in group.jobs.items())
-        else:
-            for index, job in group.jobs.items():
-                text = f"the run's process on the cluster was lost {lost} times: {cause}"
-                self._on_result(
-                    index, RunResult(job.folder, "failed", read_summary_or_empty(job.folder), CRASH_EXIT_CODE, text)
-                )
-
-    def _save_finished_run(self, job: ExecutableRun, run: RemoteRunResult) -> RunResult:
-        """Write the files of a run that finished on the cluster to its folder, and its metrics to the database."""
-        try:
-            if run.files:
-                replace_run_folder_files(run.files, job.folder)
-                self._write_run_metrics_to_database(job)
-        except FedsimError as error:
-            return RunResult(job.folder, "failed", read_summary_or_empty(job.folder), error.exit_code, str(error))
-        return RunResult(job.folder, run.status, read_summary_or_empty(job.folder), run.exit_code, run.error)
-
-    def _write_run_metrics_to_database(self, job: ExecutableRun) -> None:
-        """Write a run's buffered metrics to the results database.
-
-        If writing fails, the metrics stay buffered on disk, and a later run or study writes them.
-        """
-        store = _point_scenario_to_study_database(job).metrics.store or job.folder.absolute().parent / DATABASE_FILE
-        try:
-            write_spool_file_to_database(job.folder / SPOOL_FILE, store)
-        except Exception as error:  # The run's folder is complete, whatever the database error.
-            if not self._store_failed:
-                reason = " ".join(str(getattr(error, "orig", None) or error).split())
-                log.warning("%s cannot be written (%s); the metrics stay buffered in the run folders", store, reason)
-            self._store_failed = True
-
-    def _interrupt_ray_tasks(self) -> None:
-        """Interrupt all Ray tasks, and store the checkpoints that they return so that the runs can be resumed."""
-        import ray
-        from ray.exceptions import RayError
-
-        if not self._running:
+    def _handle_failure(self, task: _Task, error: Exception) -> None:
+        jobs = {index: run.job for index, run in task.runs.items()}
+        if not isinstance(error, self._ray.exceptions.RayTaskError):
+            self._pool.failures.check(thoroughly=True)
+            self._pool.remove([task.worker])
+            self._retry(task, jobs, f"{type(error).__name__}: {' '.join(str(error).split())[-160:]}")
             return
-        for task in self._running:
-            ray.cancel(task, force=False)  # This acts like Ctrl-C, so the task saves its runs.
-        ready, _ = ray.wait(list(self._running), num_returns=len(self._running), timeout=SAVE_TIMEOUT_S)
-        for task in ready:
-            with suppress(RayError, FedsimError):
-                for index, run in ray.get(task).items():
-                    self._save_finished_run(self._running[task].jobs[index], run)
+        task.worker.idle_since = time.monotonic()
+        cause = error.cause
+        if isinstance(cause, FedsimError):
+            cause.args = (f"the cluster's machine {task.machine.address}: {cause}",)
+            raise cause from error
+        text = f"{type(cause).__name__}: {cause}".partition("\n")[0]
+        self._retry(task, {index: job for index, job in jobs.items() if not self._decline(index, job, text)}, text)
+
+    def _handle_report(self, task: _Task, report: TaskReport) -> None:
+        task.worker.idle_since = time.monotonic()
+        for path in report.missing_folders:
+            self._pool.inputs.upload_folder(path)
+        if report.missing_folders:
+            self._waiting.appendleft(_Group({index: run.job for index, run in task.runs.items()}, task.losses))
+            return
+        self._pool.note_hardware(task.machine, report.hardware)
+        if any(run.status == "interrupted" or is_sticky_cuda_error(run.error) for run in report.runs.values()):
+            self._pool.remove([task.worker])
+        # The worker trains while its last runs are stored.
+        self._give_work()
+        stopped = {}
+        for index, run in report.runs.items():
+            result = _store_last_report(task.runs[index], run)
+            job = task.runs[index].job
+            lacks_memory = run.exit_code == CapacityError.exit_code and not result.summary.get("rounds")
+            could_not_begin = run.status == "failed" and (not run.events or lacks_memory)
+            if result.status == "interrupted":
+                stopped[index] = job
+            elif is_sticky_cuda_error(run.error) and len(report.runs) > 1:
+                # Any run of the batch may have broken the CUDA context.
+                self._waiting.append(_Group({index: job}))
+            elif not (could_not_begin and self._decline(index, job, run.error)):
+                self._on_result(index, result)
+        self._retry(task, stopped, "the process received a stop signal")
+
+    def _decline(self, index: int, job: ExecutableRun, cause: str) -> bool:
+        """Leave a run to the driver if it has a Ray engine, whose hosts get the loaded data and share its state."""
+        if not isinstance(job.scenario.engine, RayEngine):
+            return False
+        if not self._declined:
+            log.warning("a worker cannot begin a run alone, so such runs start from this machine in turn: %s", cause)
+        self._declined[index] = job
+        return True
+
+    def _retry(self, task: _Task, jobs: JobsByIndex, cause: str) -> None:
+        """Queue runs again, first together and then one by one, so that only the run that causes a crash fails."""
+        if not jobs:
+            return
+        # Ray may learn of a shutdown only after the worker has died, so earlier losses are judged again.
+        preempted = self._pool.list_preempted_machines()
+        losses = tuple(machine for machine in (*task.losses, task.machine.id) if machine not in preempted)
+        runs = "a run" if len(jobs) == 1 else f"{len(jobs)} runs"
+        if task.machine.id in preempted:
+            self._report(f"moving {runs}, because the cluster's machine {task.machine.address} is shut down")
+            self._waiting.appendleft(_Group(jobs, losses))
+        elif len(losses) < (MAX_GROUP_ATTEMPTS if len(jobs) > 1 else MAX_RUN_ATTEMPTS):
+            self._report(f"restarting {runs}, because a process on the cluster was lost: {cause}")
+            self._waiting.append(_Group(jobs, losses))
+        elif len(jobs) > 1:
+            self._report(f"restarting {runs} separately, because their process was lost again: {cause}")
+            self._waiting.extend(_Group({index: job}) for index, job in jobs.items())
+        else:
+            ((index, job),) = jobs.items()
+            text = f"the run's process on the cluster was lost {len(losses)} times: {cause}"
+            summary = read_summary_or_empty(job.folder)
+            self._on_result(index, RunResult(job.folder, "failed", summary, CRASH_EXIT_CODE, text))
+
+    def _interrupt_tasks(self) -> None:
+        """Stop all workers. Store each answer as it arrives, because this process may be killed soon."""
+        for task in self._running.values():
+            self._pool.stop(task.worker)
+        deadline = time.monotonic() + SAVE_TIMEOUT_S
+        calls = list(self._running)
+        while calls and time.monotonic() < deadline:
+            ready, calls = self._ray.wait(calls, timeout=POLL_S)
+            for call in ready:
+                task = self._running[call]
+                task.worker.idle_since = time.monotonic()
+                with suppress(self._ray.exceptions.RayError):
+                    for index, run in self._ray.get(call).runs.items():
+                        _store_last_report(task.runs[index], run)
 
 
-def _point_scenario_to_study_database(job: ExecutableRun) -> Scenario:
-    """Return a run's scenario with `metrics.store` set to the study's database, as an absolute path or a URL."""
-    scenario = with_shared_results_database(job.scenario, job.folder)
-    store = scenario.metrics.store
-    if store is None or "://" in store:
-        return scenario
-    return replace(scenario, metrics=replace(scenario.metrics, store=str(resolve_path(store).absolute())))
+def _store_last_report(run: ReturnedRun, report: RunReport) -> RunResult:
+    folder = run.job.folder
+    try:
+        with closing(run):
+            run.store(report)
+    except FedsimError as error:
+        return RunResult(folder, "failed", read_summary_or_empty(folder), error.exit_code, str(error))
+    return RunResult(folder, report.status, read_summary_or_empty(folder), report.exit_code, report.error)
+
+
+def _close_runs(task: _Task) -> None:
+    for run in task.runs.values():
+        run.close()

@@ -1,119 +1,162 @@
-"""Transfer input files to the machines of a cluster, and run folders back to the driver."""
+"""Bring a study's input files to the machines of a cluster. The workers of a machine share one copy."""
 
 from __future__ import annotations
 
+import io
+import os
+import secrets
 import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
+from zipfile import ZipFile
 
 from fedsim.core import FedsimError
-from fedsim.engine.run.folder import LOCK_FILE, RUN_OUTPUT_NAMES, RunFolder
-from fedsim.system.files import create_folder_atomically
+from fedsim.core.config.input_files import InputFile, hash_input_file, iterate_files_in_folder
+from fedsim.engine.run.folder import RunFolder
+from fedsim.scenario.plugins import collect_plugin_sources
+from fedsim.study.run_execution import ExecutableRun
+from fedsim.system.files import atomic_write, reporting_disk_errors
+from fedsim.system.process_resources import lock_file
 
-FileContents = dict[str, bytes]
-"""The contents of a folder's files, by relative path."""
-MEMORY_FOLDER = "memory"
-"""The folder of `memory.tier: disk`. It is not transferred, because checkpoints hold the same data."""
 WORKING_FOLDER_PREFIX = "fedsim-share-"
+INPUTS_FOLDER_PREFIX = "fedsim-inputs-"
 MIN_STALE_FOLDER_AGE_S = 60.0
 """A working folder younger than this may belong to a process that has not locked it yet."""
+MAX_FOLDER_BYTES = 2 << 30
+"""A larger folder is not sent, because it would pass through the RAM of the driver and of each machine."""
 
 
-def read_run_files_for_transfer(folder: Path) -> FileContents:
-    """Return the contents of a run folder's files by relative path, for transfer. Empty if the folder is missing."""
-    files = (path for path in folder.rglob("*") if path.is_file())
-    inside = {path.relative_to(folder): path for path in files}
-    return {
-        relative.as_posix(): path.read_bytes()
-        for relative, path in inside.items()
-        if relative.parts[0] not in (LOCK_FILE, MEMORY_FOLDER)
-    }
+@dataclass(frozen=True)
+class SentInputs:
+    """The inputs of a group of runs, by their paths on the driver.
 
-
-def write_transferred_files(files: Mapping[str, bytes], folder: Path) -> None:
-    """Write files, given as contents by relative path, into a folder."""
-    for name, content in files.items():
-        path = folder / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(content)
-
-
-def replace_run_folder_files(files: FileContents, folder: Path) -> None:
-    """Replace a run's files in `folder` atomically. Files that do not belong to the run are kept.
-
-    Raises
-    ------
-    LockedError : another process is writing a run there.
-    DiskError : the disk is full, or the folder cannot be written.
+    Attributes
+    ----------
+    files : each file's SHA-256 and Ray reference.
+    folders : the Ray reference of each folder's zip archive, or None as long as no machine has asked for it.
     """
-    with create_folder_atomically(folder) as staging:
-        write_transferred_files(files, staging)
-        if folder.is_dir():
-            lock = RunFolder(folder)
-            for item in folder.iterdir():
-                if item.name not in RUN_OUTPUT_NAMES:
-                    shutil.move(item, staging / item.name)
-            shutil.rmtree(folder)
-            lock.release()
+
+    files: Mapping[str, tuple[str, Any]]
+    folders: Mapping[str, Any]
+
+    def list_missing_folders(self) -> list[str]:
+        """Return the folders for which this machine must ask."""
+        return [path for path, archive in self.folders.items() if archive is None and not os.path.isdir(path)]
 
 
 class InputFileUploader:
-    """Uploads the input files of a comparison or sweep, such as datasets, to a Ray cluster.
-
-    Each file is uploaded only once, even if many runs and machines read it. The argument `put` is a function like
-    `ray.put`, which uploads a file's content and returns a reference to it.
-    """
+    """Uploads each input of a study once. `put` is `ray.put`, and `study` names the copies on the machines."""
 
     def __init__(self, put: Callable[[bytes], Any]) -> None:
+        self.study = secrets.token_hex(8)
         self._put = put
-        self._known: dict[str, tuple[str, Any]] = {}
+        self._files: dict[str, tuple[str, Any]] = {}
+        self._folders: dict[str, Any] = {}
+        self._too_large: set[str] = set()
 
-    def upload_and_get_ray_references(self, paths: Iterable[str]) -> dict[str, tuple[str, Any]]:
-        """Upload any files not yet uploaded, and return each file's SHA-256 digest and Ray reference by path."""
-        references = {}
-        for path in paths:
-            if path not in self._known:
-                content = Path(path).read_bytes()
-                self._known[path] = (sha256(content).hexdigest(), self._put(content))
-            references[path] = self._known[path]
-        return references
+    def upload_files(self, jobs: Iterable[ExecutableRun]) -> SentInputs:
+        """Upload the runs' data files and plugins."""
+        files: set[str] = set()
+        folders: set[str] = set()
+        for job in jobs:
+            files.update(item.path for item in job.inputs if item.is_copied_to_other_machines)
+            files.update(map(str, collect_plugin_sources(job.scenario).values()))
+            folders.update(item.path for item in job.inputs if item.is_folder)
+        for path in files - self._files.keys():
+            content = Path(path).read_bytes()
+            self._files[path] = (sha256(content).hexdigest(), self._put(content))
+        archives = {path: self._folders.get(path) for path in folders - self._too_large}
+        return SentInputs({path: self._files[path] for path in files}, archives)
+
+    def upload_folder(self, path: str) -> None:
+        """Upload a folder that a machine lacks."""
+        if path in self._folders or path in self._too_large:
+            return
+        names = list(iterate_files_in_folder(path))
+        if sum(Path(path, name).stat().st_size for name in names) > MAX_FOLDER_BYTES:
+            self._too_large.add(path)
+            return
+        content = io.BytesIO()
+        with ZipFile(content, "w", strict_timestamps=False) as archive:
+            for name in names:
+                archive.write(Path(path, name), name)
+        self._folders[path] = self._put(content.getvalue())
 
 
-def download_input_files(files: Mapping[str, tuple[str, Any]], get: Callable[[Any], bytes], root: Path) -> None:
-    """Download the driver's input files into the folder `root`, unless this machine has identical files already."""
-    if all(_file_matches_sha256(path, digest) for path, (digest, _) in files.items()):
-        return
-    # The leading slash is removed because `root / "/a"` is "/a".
-    write_transferred_files({path.lstrip("/"): get(content) for path, (_, content) in files.items()}, root)
+def download_inputs(inputs: SentInputs, get: Callable[[Any], bytes], study: str) -> Path:
+    """Download what this machine lacks, and return the root for `using_transferred_files`. `get` is `ray.get`."""
+    shared = Path(tempfile.gettempdir(), INPUTS_FOLDER_PREFIX + study)
+    folders = {path: archive for path, archive in inputs.folders.items() if not os.path.isdir(path)}
+    if not folders and all(_has_file(path, digest) for path, (digest, _) in inputs.files.items()):
+        return shared / "none"
+    # A copied folder hides the machine's own, so all files are copied, or none.
+    sources = {path: content for path, (_, content) in inputs.files.items()} | folders
+    with reporting_disk_errors(shared), _taking_turns(shared):
+        for path, content in sources.items():
+            receipt = shared / sha256(os.fsencode(path)).hexdigest()
+            if receipt.exists():
+                continue
+            copy = shared / "files" / path.lstrip("/")
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            if path in folders:
+                ZipFile(io.BytesIO(get(content))).extractall(copy)
+            else:
+                atomic_write(copy, get(content))
+            receipt.touch()
+    return shared / "files"
 
 
-def _file_matches_sha256(path: str, digest: str) -> bool:
+def _has_file(path: str, digest: str) -> bool:
     try:
-        return sha256(Path(path).read_bytes()).hexdigest() == digest
-    except OSError:
+        return hash_input_file(InputFile((), "", Path(path))).sha256 == digest
+    except FedsimError:
         return False
 
 
 @contextmanager
-def open_temporary_work_folder() -> Iterator[Path]:
-    """Yield a locked temporary folder, after removing the working folders that killed processes left behind."""
-    for stale in Path(tempfile.gettempdir()).glob(f"{WORKING_FOLDER_PREFIX}*"):
-        try:
-            if time.time() - stale.stat().st_mtime < MIN_STALE_FOLDER_AGE_S:
-                continue
-            lock = RunFolder(stale)
-        except (FedsimError, OSError):  # The folder is in use, or belongs to another user.
-            continue
-        shutil.rmtree(stale, ignore_errors=True)
+def _taking_turns(folder: Path) -> Iterator[None]:
+    folder.mkdir(mode=0o700, exist_ok=True)
+    with open(folder / "lock", "ab") as lock:
+        while True:
+            with suppress(BlockingIOError):
+                lock_file(lock.fileno())
+                break
+            time.sleep(0.05)
+        yield
+
+
+@contextmanager
+def open_temporary_work_folder(study: str) -> Iterator[Path]:
+    """Yield a worker's locked folder. The study's inputs stay on the machine while it has such a folder."""
+    folder = Path(tempfile.mkdtemp(prefix=f"{WORKING_FOLDER_PREFIX}{study}-"))
+    lock = RunFolder(folder)
+    try:
+        _remove_unused_folders(folder.parent)
+        yield folder
+    finally:
         lock.release()
-    with tempfile.TemporaryDirectory(prefix=WORKING_FOLDER_PREFIX, ignore_cleanup_errors=True) as name:
-        lock = RunFolder(Path(name))  # The lock keeps other processes from removing the folder.
-        try:
-            yield Path(name)
-        finally:
-            lock.release()
+        shutil.rmtree(folder, ignore_errors=True)
+        _remove_unused_folders(folder.parent)
+
+
+def _remove_unused_folders(parent: Path) -> None:
+    """Remove the folders of killed workers, and the inputs of studies that have no worker here."""
+    for stale in parent.glob(f"{WORKING_FOLDER_PREFIX}*"):
+        # The folder may be in use, or belong to another user.
+        with suppress(FedsimError, OSError):
+            if time.time() - stale.stat().st_mtime >= MIN_STALE_FOLDER_AGE_S:
+                lock = RunFolder(stale)
+                shutil.rmtree(stale, ignore_errors=True)
+                lock.release()
+    for inputs in list(parent.glob(f"{INPUTS_FOLDER_PREFIX}*")):
+        study = inputs.name.removeprefix(INPUTS_FOLDER_PREFIX)
+        if not any(parent.glob(f"{WORKING_FOLDER_PREFIX}{study}-*")):
+            # A worker that starts meanwhile must not find half of the files.
+            with suppress(OSError):
+                shutil.rmtree(inputs.rename(parent / f"{INPUTS_FOLDER_PREFIX}{secrets.token_hex(8)}"))

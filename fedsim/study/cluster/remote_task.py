@@ -1,105 +1,279 @@
-"""The Ray task that trains one group of a study's runs on a machine of the cluster."""
+"""The Ray actor that trains a study's runs on a machine of the cluster, in temporary folders."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
-from functools import cache
-from typing import Any
+import os
+import signal
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, NamedTuple
 
 from fedsim.analysis.run_result import RunResult
-from fedsim.backends.ray.version_check import VersionCheck, read_software_versions
+from fedsim.backends.ray.version_check import read_software_versions
 from fedsim.core.config.input_files import using_transferred_files
-from fedsim.study.cluster.file_transfer import (
-    FileContents,
-    download_input_files,
-    open_temporary_work_folder,
-    read_run_files_for_transfer,
-    write_transferred_files,
-)
+from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER
+from fedsim.engine.round.pausable_training import Suspendable
+from fedsim.engine.run.folder import LOCK_FILE, RunMetadata
+from fedsim.metrics.spool import SPOOL_FILE
+from fedsim.scenario.plugins import record_in_memory_plugins
+from fedsim.study.cluster.file_transfer import SentInputs, download_inputs, open_temporary_work_folder
 from fedsim.study.lanes import execute_runs_in_shared_batches
 from fedsim.study.run_execution import JobsByIndex, SequentialScenarioRunner
 from fedsim.system.signals import Stopped, get_stop_signals
 
+MEMORY_FOLDER = "memory"
+"""The folder of `memory.tier: disk`. It is not transferred, because checkpoints hold the same data."""
+MAX_REPORTING_SHARE = 0.05
+"""A run with large checkpoints reports less often, so that reporting takes at most this share of its time."""
+
 
 @dataclass(frozen=True)
-class RayTaskInput:
-    """The input of one Ray task: a group of runs that train together on one machine, and the files that they need.
+class WorkerSettings:
+    """What all workers of a study have in common.
 
     Attributes
     ----------
-    jobs : the runs, by their index in the study. Each names the folder on the driver's machine that gets its results.
-    partial_run_files : the existing files of runs that were interrupted.
-    input_files : the SHA-256 digest and the Ray object reference of each input file, by path.
-    driver_home : the driver's home folder, which `~` in the scenarios refers to.
-    versions : the software versions that the machine must have.
+    study : a name that no other study has.
+    mailbox : the actor through which a busy worker and the driver reach each other.
+    gpus : the GPUs that the worker has reserved.
+    driver_home, driver_downloads : the driver's home folder, and its folder of downloaded datasets.
+    report_every_s : the interval at which a run that trains alone sends its progress.
     """
 
-    jobs: JobsByIndex
-    partial_run_files: Mapping[int, FileContents]
-    input_files: Mapping[str, tuple[str, Any]]
+    study: str
+    mailbox: Any
+    gpus: float
     driver_home: str
-    versions: VersionCheck
+    driver_downloads: str
+    report_every_s: float
+
+
+class Machine(NamedTuple):
+    """Where a worker runs. `id` is Ray's id of the machine."""
+
+    id: str
+    address: str
+    versions: Mapping[str, str]
 
 
 @dataclass(frozen=True)
-class RemoteRunResult:
-    """The result that a machine in a Ray cluster sends back for one training run: the run's status and output files.
+class RayTaskInput:
+    """A group of runs that train together, with their inputs and the files of those that have begun."""
 
-    If a signal such as SIGTERM stopped the run, the status is "interrupted".
+    number: int
+    jobs: JobsByIndex
+    partial_run_files: Mapping[int, Mapping[str, bytes]]
+    inputs: SentInputs
+
+
+@dataclass(frozen=True)
+class RunReport:
+    """The state of a run's folder.
+
+    Attributes
+    ----------
+    files : the contents by relative path. None stands for a checkpoint's file that an earlier report has brought.
+    events : the lines of the run's spool, from the byte `events_start` on.
     """
 
-    status: str
-    exit_code: int
-    error: str
-    files: FileContents
+    files: Mapping[str, bytes | None]
+    events: bytes
+    events_start: int
+    status: str = "interrupted"
+    exit_code: int = 0
+    error: str = ""
 
 
-_software = cache(read_software_versions)
-"""Cached, because this process keeps running the code that it loaded even if the files change."""
+@dataclass(frozen=True)
+class TaskReport:
+    """A worker's answer: the state of the task's runs by index, or the input folders that it needs first."""
+
+    number: int
+    hardware: str
+    runs: Mapping[int, RunReport] = field(default_factory=dict)
+    missing_folders: Sequence[str] = ()
 
 
-def run_remote_task(task: RayTaskInput) -> dict[int, RemoteRunResult]:
-    """Train a group of runs on this cluster machine, and return each run's status and files by its index.
+class ClusterWorker:
+    """Trains one group of runs after another, and keeps PyTorch, its CUDA context and the last dataset between them."""
 
-    Runs that a signal interrupts are saved and returned too.
+    def __init__(self, name: int, settings: WorkerSettings) -> None:
+        self._settings = settings
+        self._signals = get_stop_signals()
+        # A scheduler's signal and the driver's request may both arrive.
+        self._signals.ignores_second_signal = True
+        self._stack = ExitStack()
+        self._folder = self._stack.enter_context(open_temporary_work_folder(settings.study))
+        self._runner = self._stack.enter_context(SequentialScenarioRunner(self._signals))
+        self._is_training = threading.Event()
+        os.environ["FEDSIM_DATA"] = settings.driver_downloads
+        threading.Thread(target=self._stop_on_request, args=(name,), daemon=True).start()
 
-    Raises
-    ------
-    ClusterLostError : this machine's software versions differ from the driver's.
-    """
-    import ray
+    def locate(self) -> Machine:
+        """Describe this machine."""
+        import ray
 
-    address: Callable[[], str] = ray.util.get_node_ip_address
-    task.versions.check(ray.get_runtime_context().get_node_id(), address(), _software())
-    signals, finished = get_stop_signals(), dict[int, RemoteRunResult]()
-    with open_temporary_work_folder() as workspace:
-        download_input_files(task.input_files, ray.get, workspace / "files")
-        jobs = {
-            number: replace(job, folder=workspace / "runs" / str(number), final_folder=job.folder)
-            for number, job in task.jobs.items()
-        }
-        for number, files in task.partial_run_files.items():
-            write_transferred_files(files, jobs[number].folder)
+        api: Any = ray
+        return Machine(
+            api.get_runtime_context().get_node_id(), api.util.get_node_ip_address(), read_software_versions()
+        )
 
-        def on_result(number: int, result: RunResult) -> None:
-            folder = jobs[number].folder
+    def train(self, task: RayTaskInput) -> TaskReport:
+        """Train a group of runs. Those that a signal interrupts are saved and returned too.
+
+        Raises
+        ------
+        CapacityError : the worker has reserved a GPU, but cannot use CUDA.
+        DiskError : the machine has no room for the inputs.
+        """
+        import ray
+
+        report = TaskReport(task.number, _prepare_device(self._settings.gpus))
+        if missing := task.inputs.list_missing_folders():
+            return replace(report, missing_folders=missing)
+        root = download_inputs(task.inputs, ray.get, self._settings.study)
+        with (
+            tempfile.TemporaryDirectory(dir=self._folder, ignore_cleanup_errors=True) as parent,
+            using_transferred_files(root, self._settings.driver_home),
+        ):
+            jobs = _create_run_folders(task, Path(parent))
+            runs = {index: self._runner.run_job(job) for index, job in jobs.items()}
+            # Batched runs are small and many, and their progress would swamp the driver.
+            if len(jobs) == 1:
+                ((index, job),) = jobs.items()
+                progress = _ProgressReporter(self._settings, report, index, job.folder)
+                runs[index] = _call_between_rounds(runs[index], progress.send_if_due)
+            results = self._execute(runs)
+            reports = {index: _RunFolderReader(job.folder).read() for index, job in jobs.items()}
+        for index, result in results.items():
             # Messages must name the run's final folder, not the temporary one.
-            error = result.error.replace(str(folder), str(task.jobs[number].folder))
-            finished[number] = RemoteRunResult(
-                result.status, result.exit_code, error, read_run_files_for_transfer(folder)
-            )
+            error = result.error.replace(str(jobs[index].folder), str(task.jobs[index].folder))
+            reports[index] = replace(reports[index], status=result.status, exit_code=result.exit_code, error=error)
+        return replace(report, runs=reports)
 
-        try:
-            with (
-                using_transferred_files(workspace / "files", task.driver_home),
-                signals.install_handlers(),
-                SequentialScenarioRunner(signals) as runner,
-            ):
-                execute_runs_in_shared_batches({number: runner.run_job(job) for number, job in jobs.items()}, on_result)
-        except Stopped:
-            for number in jobs.keys() - finished.keys():
-                finished[number] = RemoteRunResult(
-                    "interrupted", 0, "", read_run_files_for_transfer(jobs[number].folder)
-                )
-    return finished
+    def close(self) -> None:
+        """Remove the worker's files."""
+        self._stack.close()
+
+    def _execute(self, runs: Mapping[int, Suspendable[RunResult]]) -> dict[int, RunResult]:
+        results: dict[int, RunResult] = {}
+        with suppress(Stopped), self._signals.install_handlers():
+            try:
+                self._is_training.set()
+                execute_runs_in_shared_batches(runs, results.__setitem__)
+            finally:
+                self._is_training.clear()
+        return results
+
+    def _stop_on_request(self, name: int) -> None:
+        # Ray cannot interrupt an actor's call, and serves no other call meanwhile.
+        import ray
+        from ray.exceptions import RayError
+
+        with suppress(RayError):
+            ray.get(self._settings.mailbox.wait_for_stop.remote(name))
+            self._is_training.wait()
+            os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _prepare_device(gpus: float) -> str:
+    """Load PyTorch, and describe what on this machine can change a run's rounding."""
+    from fedsim.backends.host_checks import describe_build, describe_hardware
+    from fedsim.backends.host_factory import PROCESS_GPU_SHARE
+    from fedsim.clients.gpu import require_cuda
+
+    if gpus:
+        require_cuda()
+        PROCESS_GPU_SHARE.set(min(1.0, gpus))
+    hardware = describe_hardware("cuda" if gpus else "cpu")
+    is_native = hardware.pop("library", None) is None and describe_build() is not None
+    return " ".join(hardware.values()) + ("" if gpus or is_native else " without the native kernel")
+
+
+def _create_run_folders(task: RayTaskInput, parent: Path) -> JobsByIndex:
+    jobs = {
+        index: replace(job, folder=parent / str(index), final_folder=job.folder) for index, job in task.jobs.items()
+    }
+    for index, files in task.partial_run_files.items():
+        folder = jobs[index].folder
+        for name, content in files.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(content)
+        # The driver has checked that the run began with these objects.
+        record_in_memory_plugins(RunMetadata.read(folder).run, jobs[index].scenario)
+    return jobs
+
+
+def _call_between_rounds(run: Suspendable[RunResult], function: Callable[[], None]) -> Suspendable[RunResult]:
+    try:
+        pending = next(run)
+        while True:
+            try:
+                function()
+                replies = yield pending
+            except BaseException as error:
+                pending = run.throw(error)
+            else:
+                pending = run.send(replies)
+    except StopIteration as end:
+        result: RunResult = end.value
+        return result
+    except KeyboardInterrupt as stop:
+        # The signal may have arrived while the run was paused.
+        run.throw(stop)
+        raise
+
+
+class _RunFolderReader:
+    """Reads a run's folder. A later call leaves out the events and checkpoints that an earlier one has read."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._events_end = 0
+        self._checkpoint_files: set[str] = set()
+
+    def read(self) -> RunReport:
+        files: dict[str, bytes | None] = {}
+        for path in self._folder.rglob("*"):
+            name = path.relative_to(self._folder).as_posix()
+            if path.is_file() and name.partition("/")[0] not in (LOCK_FILE, MEMORY_FOLDER, SPOOL_FILE):
+                files[name] = None if name in self._checkpoint_files else path.read_bytes()
+        self._checkpoint_files = {name for name in files if name.startswith(f"{CHECKPOINT_FOLDER}/")}
+        events = b""
+        with suppress(FileNotFoundError), open(self._folder / SPOOL_FILE, "rb") as spool:
+            spool.seek(self._events_end)
+            events = spool.read()
+        # Another thread may be writing the last line.
+        report = RunReport(files, events[: events.rfind(b"\n") + 1], self._events_end)
+        self._events_end += len(report.events)
+        return report
+
+
+class _ProgressReporter:
+    """Sends a run's metrics and checkpoints while it trains, so that they outlive the machine. It never waits."""
+
+    def __init__(self, settings: WorkerSettings, report: TaskReport, index: int, folder: Path) -> None:
+        self._settings = settings
+        self._report = report
+        self._index = index
+        self._reader = _RunFolderReader(folder)
+        self._due = time.monotonic() + settings.report_every_s
+        self._unread: list[Any] = []
+
+    def send_if_due(self) -> None:
+        import ray
+
+        began = time.monotonic()
+        if began < self._due:
+            return
+        with get_stop_signals().defer_signals():
+            if not self._unread or ray.wait(self._unread, timeout=0)[0]:
+                report = replace(self._report, runs={self._index: replace(self._reader.read(), status="running")})
+                # Inside a list, the reference passes through the mailbox without its content.
+                self._unread = [self._settings.mailbox.post.remote([ray.put(report)])]
+        self._due = began + max(self._settings.report_every_s, (time.monotonic() - began) / MAX_REPORTING_SHARE)

@@ -1,0 +1,298 @@
+"""The driver's side of a run that trains on a cluster: its folder, its checkpoints, the database and the sinks.
+
+A worker trains a copy of the scenario that has the serial engine and writes only to its own folder. It thus needs no
+token, password, tracker library or shared folder. The driver puts its own sections back into the files and events that
+it receives, so that the stored run looks as if it had trained here.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import re
+import shutil
+import tempfile
+from collections import deque
+from collections.abc import Iterable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from fedsim.core import FedsimError
+from fedsim.core.config.input_files import resolve_path
+from fedsim.engine.checkpoint.location import locate_checkpoints
+from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER
+from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums
+from fedsim.engine.run.folder import (
+    CODE_FOLDER,
+    ERROR_LOG,
+    LOCK_FILE,
+    METADATA_ERRORS,
+    METADATA_FILE,
+    RUN_OUTPUT_NAMES,
+    SCENARIO_FILE,
+    SUMMARY_FILE,
+    RunFolder,
+    RunMetadata,
+)
+from fedsim.metrics.config import MetricsConfig, SinkConfig
+from fedsim.metrics.event_json import event_from_json
+from fedsim.metrics.events import Event, RunEnded, RunStarted
+from fedsim.metrics.output_paths import OriginalRunPaths, resolve_run_database_address
+from fedsim.metrics.recorder import RemoteEventRecorder
+from fedsim.metrics.sinks.base import Sink
+from fedsim.metrics.sinks.tracker_helpers import hide_passwords
+from fedsim.metrics.spool import HEADER_START, SPOOL_FILE
+from fedsim.metrics.summary import write_summary
+from fedsim.scenario import RayEngine, Scenario, dump, to_mapping
+from fedsim.scenario.plugins import collect_plugin_sources, record_in_memory_plugins, run_used_same_plugin_objects
+from fedsim.scenario.sections import Device, to_serial_engine
+from fedsim.store.sink import LocalBufferFileSink, write_spool_file_to_database
+from fedsim.study.cluster.remote_task import MEMORY_FOLDER, RunReport
+from fedsim.study.run_execution import ExecutableRun, with_shared_results_database
+from fedsim.system.files import TEMPORARY_SUFFIX, atomic_write, reporting_disk_errors
+from fedsim.system.remote_checkpoint_folder import is_url
+
+log = logging.getLogger(__name__)
+
+DRIVER_SECTIONS = ("engine", "metrics", "checkpoint", "folder")
+"""The sections in which the worker's scenario differs. The scenario hash is the same."""
+DRIVER_OUTPUTS = (LOCK_FILE, MEMORY_FOLDER, "spool", "tensorboard", "wandb")
+"""The beginnings of the names in a run folder that stay on the driver."""
+MAX_CLOSING_RUNS = 8
+"""The sinks of this many runs may be finishing at a time. A tracker takes seconds for each run."""
+CLOSE_TIMEOUT_S = 120.0
+"""A sink may get all events of a run at once, so it has longer than in a local run."""
+
+
+def build_worker_scenario(scenario: Scenario, device: Device) -> Scenario:
+    """Return the scenario that a worker trains on `device`."""
+    engine = scenario.engine
+    if isinstance(engine, RayEngine):
+        engine = replace(to_serial_engine(engine), device=device)
+    checkpoint = scenario.checkpoint
+    if checkpoint is not None and not is_url(checkpoint.path or ""):
+        checkpoint = replace(checkpoint, path=None)
+    return replace(scenario, engine=engine, metrics=MetricsConfig(), checkpoint=checkpoint)
+
+
+def check_sinks(scenarios: Iterable[Scenario]) -> None:
+    """Raise ScenarioError if a built-in tracker cannot be used. A user's sink opens only for runs."""
+    for metrics in {repr(scenario.metrics): scenario.metrics for scenario in scenarios}.values():
+        for config in metrics.sinks:
+            if not isinstance(config, SinkConfig):
+                with tempfile.TemporaryDirectory(prefix="fedsim-") as folder:
+                    config.open(Path(folder)).close()
+
+
+class Deliveries:
+    """Writes the events of a study's runs to the database, and closes their sinks in the background."""
+
+    def __init__(self) -> None:
+        self._threads = ThreadPoolExecutor(MAX_CLOSING_RUNS, "fedsim-sinks")
+        self._closing: deque[tuple[Path, Future[Any]]] = deque()
+        self._has_warned = False
+
+    def write_to_database(self, spool: Path, store: str) -> None:
+        """Deliver a spool. If that fails, it stays on disk, and a later run or study delivers it."""
+        try:
+            write_spool_file_to_database(spool, store)
+        except Exception as error:  # The run's folder is complete, whatever the database error.
+            if not self._has_warned:
+                reason = " ".join(str(getattr(error, "orig", None) or error).split())
+                text = "%s cannot be written (%s); the metrics stay buffered in the run folders"
+                log.warning(text, hide_passwords(store), reason)
+            self._has_warned = True
+
+    def close_later(self, folder: Path, recorders: Iterable[RemoteEventRecorder]) -> None:
+        """Let the sinks of the run in `folder` finish."""
+        if len(self._closing) == MAX_CLOSING_RUNS:
+            self._closing.popleft()[1].result()
+        closed = self._threads.submit(lambda: [recorder.close(CLOSE_TIMEOUT_S) for recorder in recorders])
+        self._closing.append((folder, closed))
+
+    def wait_for(self, folder: Path) -> None:
+        """Wait for the sinks of an earlier attempt of a run."""
+        for other, closed in self._closing:
+            if other == folder:
+                closed.result()
+
+    def close(self) -> None:
+        """Wait for all sinks."""
+        self._threads.shutdown()
+
+
+class ReturnedRun:
+    """One attempt of a run. It locks the run's folder from the worker's first report until `close`."""
+
+    def __init__(self, job: ExecutableRun, deliveries: Deliveries) -> None:
+        self.job = job
+        self._folder = job.folder
+        self._scenario = _point_scenario_to_study_database(job)
+        self._deliveries = deliveries
+        self._lock: RunFolder | None = None
+        self._recorders: tuple[RemoteEventRecorder, RemoteEventRecorder] | None = None
+        self._events_end = 0
+
+    def read_partial_files(self, worker_scenario: Scenario) -> dict[str, bytes]:
+        """Return the files from which a worker continues the run, or none if it starts at round 1."""
+        run = None if self.job.overwrite else self._read_stored_id()
+        if run is None or not run_used_same_plugin_objects(run, self._scenario):
+            return {}
+        files = {name: path.read_bytes() for name, path in self._list_files(run).items()}
+        if SUMMARY_FILE in files:
+            files[SUMMARY_FILE] = hide_passwords(files[SUMMARY_FILE].decode(errors="replace")).encode()
+        return files | _replace_sections(files, worker_scenario)
+
+    def store(self, report: RunReport) -> None:
+        """Update the folder and deliver the new events. Wherever this process is killed, the run can continue.
+
+        Raises
+        ------
+        LockedError : another process is writing a run there.
+        DiskError : the disk is full, or the folder cannot be written.
+        """
+        has_trained = report.status == "running" or bool(report.events)
+        if not has_trained and self._folder.is_dir() and (traceback := report.files.get(ERROR_LOG)):
+            atomic_write(self._folder / ERROR_LOG, traceback)
+        # If a report was lost, the last one brings everything.
+        if not has_trained or report.events_start > self._events_end:
+            return
+        lines = report.events[self._events_end - report.events_start :].splitlines()
+        with reporting_disk_errors(self._folder):
+            self._write_files(report.files)
+            self._deliver([event_from_json(line) for line in lines if not line.startswith(HEADER_START)])
+        self._events_end = report.events_start + len(report.events)
+
+    def close(self) -> None:
+        """Close the sinks and unlock the folder."""
+        if self._recorders is not None:
+            self._deliveries.close_later(self._folder, self._recorders)
+        if self._lock is not None:
+            self._lock.release()
+        self._recorders = self._lock = None
+
+    def _read_stored_id(self) -> str | None:
+        with suppress(*METADATA_ERRORS):
+            if (self._folder / SCENARIO_FILE).is_file():
+                return RunMetadata.read(self._folder).run
+        return None
+
+    def _locate(self, name: str, run: str) -> Path:
+        top, _, rest = name.partition("/")
+        if top == CHECKPOINT_FOLDER and isinstance(base := locate_checkpoints(self._scenario, self._folder, run), Path):
+            return base / rest
+        return self._folder / name
+
+    def _list_files(self, run: str) -> dict[str, Path]:
+        """Return the stored files that a worker has written, by their names in its folder."""
+        files = {}
+        for name in RUN_OUTPUT_NAMES:
+            if not name.startswith(DRIVER_OUTPUTS):
+                top = self._locate(name, run)
+                paths = filter(Path.is_file, (top, *top.rglob("*")))
+                files |= {(name / path.relative_to(top)).as_posix(): path for path in paths}
+        return files
+
+    def _claim_folder(self, run: str) -> None:
+        self._deliveries.wait_for(self._folder)
+        self._folder.mkdir(parents=True, exist_ok=True)
+        self._lock = RunFolder(self._folder)
+        (self._folder / SUMMARY_FILE).unlink(missing_ok=True)
+        if run != self._read_stored_id():
+            for path in (self._folder / name for name in RUN_OUTPUT_NAMES if name != LOCK_FILE):
+                shutil.rmtree(path, ignore_errors=True)
+                path.unlink(missing_ok=True)
+        record_in_memory_plugins(run, self._scenario)
+        self.job = replace(self.job, overwrite=False)
+
+    def _write_files(self, received: Mapping[str, bytes | None]) -> None:
+        files = {name: content for name, content in received.items() if content is not None and name != SUMMARY_FILE}
+        run = json.loads(files[METADATA_FILE])["run"]
+        if self._lock is None:
+            self._claim_folder(run)
+        files |= _replace_sections(files, self._scenario, began=OriginalRunPaths.read(self._folder))
+        for name, source in collect_plugin_sources(self._scenario).items():
+            if f"{CODE_FOLDER}/{name}" not in files and source.is_file():
+                files[f"{CODE_FOLDER}/{name}"] = source.read_bytes()
+        # The scenario marks the folder as a run's, and a checkpoint needs the rounds before it.
+        for name in sorted(files, key=lambda name: (name != SCENARIO_FILE, name.count("/"), name)):
+            path = self._locate(name, run)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            atomic_write(path, files[name])
+        for name, path in self._list_files(run).items():
+            if name not in received and name not in files:
+                path.unlink()
+                for parent in path.parents[: name.count("/")]:
+                    with suppress(OSError):
+                        parent.rmdir()
+
+    def _deliver(self, received: list[Event]) -> None:
+        store = resolve_run_database_address(self._folder, self._scenario.metrics.store)
+        pending_summary = self._folder / f".{SUMMARY_FILE}{TEMPORARY_SUFFIX}"
+        events: list[Event] = []
+        for event in received:
+            if isinstance(event, RunStarted):
+                events.append(
+                    replace(event, scenario=_replace_yaml_sections(event.scenario, self._scenario), store=store)
+                )
+            elif isinstance(event, RunEnded):
+                changes = {"store": store, CHECKSUMS_KEY: compute_file_checksums(self._folder)}
+                events.append(replace(event, summary=write_summary(pending_summary, {**event.summary, **changes})))
+            else:
+                events.append(event)
+        spool = LocalBufferFileSink(store, self._folder / SPOOL_FILE)
+        try:
+            spool.write(events)
+        finally:
+            spool.close()
+        service, trackers = self._recorders = self._recorders or self._open_recorders()
+        for event in events:
+            service.emit(event)
+        if any(isinstance(event, RunEnded) for event in events):
+            # The summary marks the run as finished, so it appears once the events are safe.
+            service.flush()
+            os.replace(pending_summary, self._folder / SUMMARY_FILE)
+        for event in events:
+            trackers.emit(event)
+        self._deliveries.write_to_database(self._folder / SPOOL_FILE, store)
+
+    def _open_recorders(self) -> tuple[RemoteEventRecorder, RemoteEventRecorder]:
+        metrics = self._scenario.metrics
+        trackers: list[Sink] = []
+        for config in metrics.sinks:
+            try:
+                trackers.append(config.open(self._folder))
+            except FedsimError as error:
+                log.warning("%s: %s; the run is stored without this sink", self._folder, error)
+        return RemoteEventRecorder(replace(metrics, sinks=()).open(self._folder)), RemoteEventRecorder(trackers)
+
+
+def _replace_sections(files: Mapping[str, bytes], scenario: Scenario, **changes: Any) -> dict[str, bytes]:
+    """Return a run's two records of its scenario with the `DRIVER_SECTIONS` of `scenario`.
+
+    The other sections stay as they are, because an earlier release may have written them.
+    """
+    metadata = json.loads(files[METADATA_FILE]) | changes
+    metadata["scenario"] |= {key: value for key, value in to_mapping(scenario).items() if key in DRIVER_SECTIONS}
+    text = _replace_yaml_sections(files[SCENARIO_FILE].decode(errors="replace"), scenario)
+    return {SCENARIO_FILE: text.encode(), METADATA_FILE: json.dumps(metadata, indent=1).encode()}
+
+
+def _replace_yaml_sections(text: str, scenario: Scenario) -> str:
+    section = re.compile(rf"^({'|'.join(DRIVER_SECTIONS)}):.*\n(?: .*\n|\n)*", re.MULTILINE)
+    new = {match[1]: match[0] for match in section.finditer(dump(scenario))}
+    text = section.sub(lambda match: new.pop(match[1], ""), text)
+    return text + "".join(new.values())
+
+
+def _point_scenario_to_study_database(job: ExecutableRun) -> Scenario:
+    """Return a run's scenario with `metrics.store` set to the study's database, as an absolute path or a URL."""
+    scenario = with_shared_results_database(job.scenario, job.folder)
+    store = scenario.metrics.store
+    if store is None or "://" in store:
+        return scenario
+    return replace(scenario, metrics=replace(scenario.metrics, store=str(resolve_path(store).absolute())))
