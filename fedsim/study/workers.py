@@ -151,13 +151,13 @@ def run_study_jobs(
             url
         ).check_protocol().check_access()  # Raise one error for the study instead of one per run.
     for address in dict.fromkeys(job.cluster_address for job in jobs.values() if job.cluster_address is not None):
-        from fedsim.study.cluster.dispatch import run_on_cluster  # This loads PyTorch.
+        from fedsim.study.cluster.dispatch import run_on_cluster
 
         remote = {index: job for index, job in jobs.items() if job.cluster_address == address}
-        run_on_cluster(
+        declined = run_on_cluster(
             address, remote, parallel, lanes=lanes, signals=signals, on_result=on_result, on_progress=on_progress
         )
-        jobs = {index: job for index, job in jobs.items() if index not in remote}
+        jobs = {index: job for index, job in jobs.items() if index not in remote} | declined
     if not jobs:
         return
     disconnect_from_ray()

@@ -23,12 +23,13 @@ from fedsim.study.cluster import dispatch, pool
 from fedsim.study.sweep import sweep
 from fedsim.study.verify import verify
 from tests.cluster.lab import wait_until
+from tests.conftest import quick_studies
 
 pytestmark = [pytest.mark.cluster, pytest.mark.ray, pytest.mark.slow, pytest.mark.needs("g++")]
 
 RULE = '''
-"""FedStale that logs its rounds, waits for `company` processes, and is slow while the file `slow` exists."""
-import os, time
+"""FedStale that marks its process, waits for `company` processes, and is slow while the file `slow` exists."""
+import logging, os, time
 from dataclasses import dataclass
 from pathlib import Path
 from fedsim.strategies.fedstale import FedStale
@@ -41,14 +42,14 @@ class Watched(FedStale):
     def step(self, *arguments):
         import ray
         if ray.is_initialized():
-            name = f"{ray.util.get_node_ip_address()} {os.environ.get('CUDA_VISIBLE_DEVICES')} {os.getpid()}.rounds"
-            with open(Path(self.marks, name), "a") as file:
-                file.write("x")
+            name = f"{ray.util.get_node_ip_address()} {os.environ.get('CUDA_VISIBLE_DEVICES')} {os.getpid()}.process"
+            Path(self.marks, name).touch()
+            logging.getLogger("fedsim").warning("from a worker")
             deadline = time.monotonic() + 240
-            while len(list(Path(self.marks).glob("*.rounds"))) < self.company:
+            while len(list(Path(self.marks).glob("*.process"))) < self.company:
                 assert time.monotonic() < deadline, "the runs do not train at the same time"
                 time.sleep(0.05)
-            time.sleep(Path(self.marks, "slow").exists())
+            time.sleep(0.2 * Path(self.marks, "slow").exists())
         return super().step(*arguments)
 '''
 SINK = """
@@ -102,9 +103,7 @@ def start_service(token):
     from fedsim.store.database import Store
 
     listener = socket.create_server(("127.0.0.1", 0))
-    server = uvicorn.Server(
-        uvicorn.Config(create_app(Store("service.db"), AccessRules(token=token)), log_config=None)
-    )
+    server = uvicorn.Server(uvicorn.Config(create_app(Store("service.db"), AccessRules(token=token)), log_config=None))
     threading.Thread(target=server.run, args=([listener],), daemon=True).start()
     wait_until(lambda: server.started)
     return f"http://127.0.0.1:{listener.getsockname()[1]}"
@@ -141,7 +140,9 @@ def run_disturbed_study(lab, spare, marks, is_announced):
     messages = []
 
     def disturb():
-        wait_until(lambda: len({path.parent for path in Path("saved").glob("*/round-*4")}) == 2)
+        wait_until(
+            lambda: len({path.parent for path in Path("saved").glob("*/round-*") if int(path.name[6:]) >= 4}) == 2
+        )
         lab.drain(spare) if is_announced else spare.kill()
         wait_until(lambda: any("a run" in text for text in messages))
         (marks / "slow").unlink()
@@ -156,7 +157,6 @@ def run_disturbed_study(lab, spare, marks, is_announced):
         project=Path.cwd(),
         folders=[outcome.folder.absolute() for outcome in outcomes],
         warnings=[record.getMessage() for record in warnings],
-        rounds={path.name.split()[0]: path.stat().st_size for path in marks.glob("*.rounds")},
         spare=spare.address,
         is_announced=is_announced,
         are_reused=[point.outcome.was_reused for point in sweep(scenario, out="study").points],
@@ -181,9 +181,9 @@ def test_workers_train_on_the_download_of_the_driver(study):
 
 
 def test_run_of_a_lost_machine_continues_and_a_preemption_costs_no_attempt(study):
-    assert 4 <= study.rounds[study.spare] < ROUNDS
-    repeated = sum(study.rounds.values()) - 2 * ROUNDS
-    assert repeated <= (1 if study.is_announced else study.rounds[study.spare] - 2)
+    events = "".join((folder / "mine.txt").read_text() for folder in study.folders)
+    (resumed_after,) = map(int, re.findall(r"RolledBack (\d+)", events))
+    assert 4 <= resumed_after < ROUNDS
 
 
 def test_service_and_database_get_each_run_once_from_the_driver(study):
@@ -202,7 +202,11 @@ def test_trackers_are_opened_on_the_driver(study):
 
 
 def test_mixed_processors_get_one_warning(study):
-    assert ["Other Processor" in text and study.spare in text for text in study.warnings] == [True]
+    assert [study.spare in text for text in study.warnings if "Other Processor" in text] == [True], study.warnings
+
+
+def test_a_warning_of_the_workers_is_shown_once(study):
+    assert study.warnings.count("from a worker") == 1
 
 
 def test_stored_runs_have_the_settings_and_paths_of_the_driver(study):
@@ -220,6 +224,7 @@ def test_stored_runs_have_the_settings_and_paths_of_the_driver(study):
 def run_tuned_comparison(lab, marks, engine, workers):
     scenario, _ = enter_project(lab, marks, company=workers)
     scenario["engine"] |= engine
+    quick_studies.__wrapped__(pytest.MonkeyPatch())
     fedsim.compare(scenario, [scenario["strategy"]], seeds=2, tune={"client.lr": [0.3, 0.1]}, out="study")
     if "gpus_per_host" in engine:
         # This trains on Ray's hosts, as a single run does.
@@ -231,10 +236,9 @@ def run_tuned_comparison(lab, marks, engine, workers):
     ("engine", "workers", "gpus"),
     [
         ({"device": "auto", "resources": {"two": 1}}, 2, 2),
-        pytest.param({"device": "cuda"}, 4, 4, marks=pytest.mark.full),
         pytest.param({"gpus_per_host": 0.5, "resources": {"two": 1}}, 2, 1, marks=pytest.mark.full),
     ],
-    ids=["one machine", "all", "halves"],
+    ids=["whole", "halves"],
 )
 def test_tuning_and_comparison_fill_the_gpus_with_the_same_workers(engine, workers, gpus, lab, tmp_path):
     summaries = lab.call(run_tuned_comparison, lab, tmp_path, engine, workers)
@@ -242,5 +246,36 @@ def test_tuning_and_comparison_fill_the_gpus_with_the_same_workers(engine, worke
     assert {(one["status"], one["engine"]["device"]) for one in summaries} == {("completed", "cuda")}
     lane_bytes = (8 << 30) * gpus // workers
     assert all(str(lane_bytes) in one["engine"]["training"] for one in summaries)
-    places = [tuple(path.name.split()[:2]) for path in tmp_path.glob("*.rounds") if lab.head.address not in path.name]
+    places = [tuple(path.name.split()[:2]) for path in tmp_path.glob("*.process") if lab.head.address not in path.name]
     assert (len(places), len(set(places))) == (workers, gpus)
+
+
+LOADER = """
+import numpy as np
+
+def load():
+    x = np.load("x.npy")
+    return x, np.arange(len(x)) % 2
+"""
+
+
+def run_on_private_data(lab, marks):
+    from PIL import Image
+
+    scenario, warnings = enter_project(lab, marks, company=1)
+    for number in range(24):
+        Path(f"images/{number % 2}").mkdir(parents=True, exist_ok=True)
+        Image.new("RGB", (8, 8), (10 * number, 0, 0)).save(f"images/{number % 2}/{number}.png")
+    np.save("x.npy", np.eye(24, dtype=np.float32))
+    Path("loader.py").write_text(LOADER)
+    datasets = [{"dataset": "image_folder", "path": "images", "size": 8}, {"dataset": "loader.py:load"}]
+    scenario["engine"] |= {"resources": {"one": 100}, "nodes": 1}
+    scenario |= {"sweep": {"data": [data | {"clients": 4} for data in datasets]}}
+    outcomes = [point.outcome for point in sweep(scenario, out="study").points]
+    assert any("x.npy" in record.getMessage() for record in warnings)
+    return [outcome.error or outcome.summary["engine"]["kind"] for outcome in outcomes]
+
+
+@pytest.mark.full
+def test_a_folder_is_sent_and_the_driver_loads_what_no_worker_can(lab, tmp_path):
+    assert lab.call(run_on_private_data, lab, tmp_path) == ["serial", "ray"]

@@ -208,7 +208,7 @@ class _Dispatcher:
             report: TaskReport = self._ray.get(content)
             for task in self._running.values():
                 if task.number == report.number:
-                    pool.note_hardware(task.machine, report.hardware)
+                    pool.show_warnings(task.machine, report)
                     for index, run in report.runs.items():
                         task.runs[index].store(run)
 
@@ -240,12 +240,12 @@ class _Dispatcher:
 
     def _handle_report(self, task: _Task, report: TaskReport) -> None:
         task.worker.idle_since = time.monotonic()
+        self._pool.show_warnings(task.machine, report)
         for path in report.missing_folders:
             self._pool.inputs.upload_folder(path)
         if report.missing_folders:
             self._waiting.appendleft(_Group({index: run.job for index, run in task.runs.items()}, task.losses))
             return
-        self._pool.note_hardware(task.machine, report.hardware)
         if any(run.status == "interrupted" or is_sticky_cuda_error(run.error) for run in report.runs.values()):
             self._pool.remove([task.worker])
         # The worker trains while its last runs are stored.

@@ -27,7 +27,7 @@ from fedsim.data.sources.source import get_cache_folder
 from fedsim.scenario import RayEngine
 from fedsim.scenario.sections import Device, get_requested_device
 from fedsim.study.cluster.file_transfer import InputFileUploader
-from fedsim.study.cluster.remote_task import ClusterWorker, Machine, WorkerSettings
+from fedsim.study.cluster.remote_task import ClusterWorker, Machine, TaskReport, WorkerSettings
 
 log = logging.getLogger(__name__)
 
@@ -95,6 +95,7 @@ class WorkerPool:
         self._without_machine_since: float | None = None
         self._notice_due: float | None = None
         self._failed_starts = 0
+        self._warnings: set[str] = set()
         self._hardware: dict[str, str] = {}
 
     def wait_for_capacity(self, wanted: int) -> int:
@@ -157,8 +158,14 @@ class WorkerPool:
         ended = {node["NodeID"] for node in self.ray.nodes() if node.get("DeathReason") in ANNOUNCED_DEATH_REASONS}
         return ended | self._drained | private.list_draining_machines()
 
-    def note_hardware(self, machine: Machine, hardware: str) -> None:
-        """Warn of each further kind of hardware. Even with the native kernel, a whole run has steps in PyTorch."""
+    def show_warnings(self, machine: Machine, report: TaskReport) -> None:
+        """Log each warning of the workers once, and warn of each further kind of hardware."""
+        for text in report.warnings:
+            if text not in self._warnings:
+                self._warnings.add(text)
+                log.warning("%s", text)
+        # The processor matters even with the native kernel, because the worker also initializes and evaluates.
+        hardware = report.hardware
         if self._hardware and hardware not in self._hardware:
             other, address = next(iter(self._hardware.items()))
             log.warning(

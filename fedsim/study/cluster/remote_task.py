@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import tempfile
@@ -95,8 +96,20 @@ class TaskReport:
 
     number: int
     hardware: str
+    warnings: Sequence[str]
     runs: Mapping[int, RunReport] = field(default_factory=dict)
     missing_folders: Sequence[str] = ()
+
+
+class _WarningCollector(logging.Handler):
+    """Keeps fedsim's warnings for the driver, because nobody reads a worker's log."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.texts: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.texts.append(record.getMessage())
 
 
 class ClusterWorker:
@@ -111,6 +124,8 @@ class ClusterWorker:
         self._folder = self._stack.enter_context(open_temporary_work_folder(settings.study))
         self._runner = self._stack.enter_context(SequentialScenarioRunner(self._signals))
         self._is_training = threading.Event()
+        self._warnings = _WarningCollector()
+        logging.getLogger("fedsim").addHandler(self._warnings)
         os.environ["FEDSIM_DATA"] = settings.driver_downloads
         threading.Thread(target=self._stop_on_request, args=(name,), daemon=True).start()
 
@@ -133,7 +148,8 @@ class ClusterWorker:
         """
         import ray
 
-        report = TaskReport(task.number, _prepare_device(self._settings.gpus))
+        self._warnings.texts.clear()
+        report = TaskReport(task.number, _prepare_device(self._settings.gpus), self._warnings.texts)
         if missing := task.inputs.list_missing_folders():
             return replace(report, missing_folders=missing)
         root = download_inputs(task.inputs, ray.get, self._settings.study)
