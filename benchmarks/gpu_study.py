@@ -23,7 +23,7 @@ from fedsim.metrics.summary import read_summary
 from tests.cluster.lab import Lab
 from tests.cluster.namespaces import network
 
-METHODS = ["fedavg", "fedavgm", "scaffold", "fednova"]
+METHODS = ["fedavg", "fednova", "scaffold", "fedexp"]
 CLIENTS, EXAMPLES, ROUNDS = 4, 30, 2
 
 

@@ -17,7 +17,7 @@ import fedsim
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.store.database import Store
-from fedsim.study.cluster import dispatch
+from fedsim.study.cluster import dispatch, pool
 from fedsim.study.run_execution import PlannedRun
 from fedsim.study.sweep import sweep
 from fedsim.system.signals import Stopped, get_stop_signals
@@ -91,9 +91,7 @@ def test_runs_go_to_the_cluster_unless_they_specify_hosts(
 
 @pytest.mark.ray
 @pytest.mark.usefixtures("quick_studies")
-def test_cluster_study_equals_a_local_one(
-    cluster: str, scenario: dict[str, Any], tmp_path: Path
-) -> None:
+def test_cluster_study_equals_a_local_one(cluster: str, scenario: dict[str, Any], tmp_path: Path) -> None:
     scenario |= {"sweep": {"client.lr": [0.1, 0.05, 3e38], "seed": [1, 2, 3, 4]}}
     sweep(scenario, out=tmp_path / "here")
     messages: list[str] = []
@@ -172,3 +170,11 @@ def test_interrupted_cluster_study_saves_and_resumes_its_runs(
         {k: v for k, v in scenario.items() if k not in ("engine", "sweep")} | {"seed": 1}, out=tmp_path / "one"
     )
     assert alone.summary["params_sha256"] == again.points[0].outcome.summary["params_sha256"]
+
+
+@pytest.mark.ray
+def test_announced_deaths_have_the_numbers_of_ray() -> None:
+    from ray.core.generated.common_pb2 import NodeDeathInfo
+
+    others = {name for name, number in NodeDeathInfo.Reason.items() if number not in pool.ANNOUNCED_DEATH_REASONS}
+    assert others == {"UNSPECIFIED", "UNEXPECTED_TERMINATION"}

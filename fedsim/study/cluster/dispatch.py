@@ -17,6 +17,7 @@ from typing import Any
 
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
+from fedsim.engine.checkpoint.location import check_checkpoint_path
 from fedsim.scenario import RayEngine, Scenario
 from fedsim.study.cluster.connection import connected_to_cluster
 from fedsim.study.cluster.pool import POLL_S, Worker, WorkerPool, open_pool
@@ -66,13 +67,15 @@ def run_on_cluster(
 
     Raises
     ------
-    ScenarioError : a tracker cannot be used.
+    ScenarioError : a tracker or `checkpoint.path` cannot be used.
     ClusterLostError : the cluster is unreachable, has other software versions, or is lost.
     CapacityError : no machine has what a worker needs, and none joins in time.
     Stopped : the user interrupted the study. The machines have saved their runs.
     """
     report = on_progress or log.info
     check_sinks(job.scenario for job in jobs.values())
+    for job in {job.scenario.checkpoint: job for job in jobs.values()}.values():
+        check_checkpoint_path(job.scenario)
     for folder in {job.folder.parent for job in jobs.values()}:
         clean_up_after_killed_study(folder)
     engines = {index: _describe_workers(address, job) for index, job in jobs.items()}
@@ -106,11 +109,12 @@ def _describe_workers(address: str, job: ExecutableRun) -> RayEngine:
 def group_runs_into_tasks(scenarios: list[Scenario], cores: int, *, lanes: bool) -> RunBatchingPlan:
     """Split a study's runs into groups, one per Ray task, for a cluster with `cores` cores.
 
-    >>> from fedsim.scenario import from_dict
-    >>> digits, linear = {"dataset": "digits", "clients": 5}, {"name": "linear"}
-    >>> one = from_dict({"name": "a", "rounds": 9, "data": digits, "model": linear, "engine": {"kind": "serial"}})
-    >>> [len(group) for group in group_runs_into_tasks([one] * 60, 2, lanes=True).groups]
-    [10, 10, 10, 10, 10, 10]
+        >>> from fedsim.engine.checkpoint.location import check_checkpoint_path
+    from fedsim.scenario import from_dict
+        >>> digits, linear = {"dataset": "digits", "clients": 5}, {"name": "linear"}
+        >>> one = from_dict({"name": "a", "rounds": 9, "data": digits, "model": linear, "engine": {"kind": "serial"}})
+        >>> [len(group) for group in group_runs_into_tasks([one] * 60, 2, lanes=True).groups]
+        [10, 10, 10, 10, 10, 10]
     """
     max_size = min(MAX_RUNS_PER_GROUP, max(MIN_RUNS_PER_TASK, -(-len(scenarios) // (TASKS_PER_CORE * cores))))
     return group_runs_for_batching(scenarios, cores, lanes=lanes, max_group_size=max_size)
