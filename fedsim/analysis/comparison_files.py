@@ -17,6 +17,7 @@ from fedsim.analysis.results.methods import add_setting
 from fedsim.analysis.tuning import TUNING_FILE, GridSearchResults
 from fedsim.analysis.views.chart import name_methods
 from fedsim.analysis.views.comparison import build_answer, build_details, build_paper_frame, build_paper_table
+from fedsim.analysis.views.table import split_columns
 from fedsim.analysis.views.tuning import build_trials_table, chart_trials
 from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write
@@ -40,7 +41,7 @@ def write_comparison_files(comparison: Comparison) -> None:
     tables = {
         CSV_FILE: render_csv(comparison.table.reset_index()),
         JSON_FILE: json.dumps(to_json_types(comparison.as_json()), indent=2, allow_nan=False) + "\n",
-        TEX_FILE: render_latex(paper),
+        TEX_FILE: render_latex(*split_columns(paper)),
         MARKDOWN_FILE: render_markdown(paper),
         TABLE_CSV_FILE: render_csv(build_paper_frame(comparison)),
     }

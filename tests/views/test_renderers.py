@@ -18,7 +18,7 @@ from fedsim.analysis.results.paired_statistics import paired_difference
 from fedsim.analysis.views.cells import CellText
 from fedsim.analysis.views.chart import Boxes, ForestPlot, HeatMap, MetricSubplot, Plot, Tile, TileMap, label_positions
 from fedsim.analysis.views.schedule import _plot_histogram, chart_fit
-from fedsim.analysis.views.table import Table
+from fedsim.analysis.views.table import Table, split_columns
 
 TEXT = '="><script>$^$5%|'
 TABLE = Table(TEXT, (TEXT,) * 3, ((TEXT, CellText("1", note=TEXT), TEXT),), (TEXT,), prose=1)
@@ -87,3 +87,11 @@ def test_a_long_line_keeps_its_spike_in_the_band():
     present[1234] = True
     (line,) = [*chart_fit({"trace": present})][-1].marks
     assert (line.y[123], line.band[1][123], line.x[123]) == (0.5, 5, 1235.5)
+
+
+def test_a_wide_table_is_split_without_losing_a_column():
+    parts = split_columns(Table("title", tuple("-abcdefghi"), (tuple("m123456789"),)))
+    assert [(part.title, "".join(part.header + part.rows[0])) for part in parts] == [
+        ("title", "-abcdem12345"),
+        ("", "-fghim6789"),
+    ]

@@ -148,13 +148,14 @@ def _set_log_y_axis(axes: Axes, panel: MetricSubplot) -> None:
 def _draw_forest_plot(axes: Axes, panel: ForestPlot, styles: Mapping[str, int], scale: float) -> None:
     """Draw each strategy's difference to the baseline as a dot with a confidence interval, one per row."""
     count = len(panel.rows)
+    size = "x-small" if scale < 1 and max(map(len, panel.rows), default=0) > 32 else "medium"
     axes.axvline(0, color=AXIS_COLOR, lw=1)
     for row, (label, difference) in enumerate(panel.rows.items()):
         color = get_line_style(styles.get(label, row))["color"]
         axes.plot([difference.low, difference.high], [row, row], color=color, lw=2.4 * scale, solid_capstyle="round")
         filled = color if difference.sign_if_significant else "white"
         axes.plot([difference.mean], [row], ls="", marker="o", ms=7.5 * scale, mfc=filled, mec=color, mew=1.8 * scale)
-        _write_above(axes, label, row, 6 * scale, va="bottom", path_effects=_HALO)
+        _write_above(axes, label, row, 6 * scale, va="bottom", fontsize=size, path_effects=_HALO)
     axes.set_yticks([])
     axes.set_ylim(count - 0.5, -0.75)
     axes.spines["left"].set_visible(False)

@@ -98,7 +98,8 @@ def page(title: str, panels: Sequence[Chart], sections: Sequence[HtmlReportSecti
         for panel in panels
     )
     links = "".join(
-        f'<li><a href="#{section.anchor}">{escape(section.title.partition(" (")[0])}</a></li>' for section in sections
+        f'<li><a href="#{section.anchor}">{escape(re.split(" [(]|;", section.title)[0])}</a></li>'
+        for section in sections
     )
     package = files(__package__)
     style, script = ((package / name).read_text("utf-8") for name in ("page.css", "page.js"))

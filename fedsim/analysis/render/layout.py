@@ -132,7 +132,9 @@ def draw_paper_figure(panels: Sequence[Chart], width: str | None = None, heading
         columns = next((count for count in range(most, most // 2, -1) if num_settings % count == 0), most)
         columns = min(columns, len(panels))
     else:
-        columns = min(len(panels), 3 if len(panels) % 3 == 0 and width else 2) if wide else 1
+        # Five rows would not fit a page.
+        is_tall = len(panels) > 8
+        columns = min(len(panels), 3 if is_tall or (len(panels) % 3 == 0 and width) else 2) if wide else 1
     inches = TEXT_WIDTH if wide else COLUMN_WIDTH
     with rc_context(PAPER_STYLE):
         figure = _draw_grid(panels, heading, columns, inches, SETTING_HEIGHT if num_settings > 1 else PANEL_HEIGHT)
@@ -190,7 +192,7 @@ def _count_legend_columns(labels: Sequence[str], inches: float) -> int:
 def _label_for_paper(axes: Axes, panel: Chart, left: Chart | None, inches: float) -> None:
 
     if isinstance(panel, ForestPlot):
-        axes.set(title="", xlabel=fill(panel.title, 2 * LABEL_WRAP_LENGTH))
+        axes.set(title="", xlabel=fill(panel.title, int(inches / CHARACTER_WIDTH)))
         return
     name = get_display_name(panel.metric) if panel.setting else panel.title
     label = panel.y.label if panel.y.label is not None else f"{name} ({panel.unit})" if panel.unit else name

@@ -70,7 +70,9 @@ def build_answer(comparison: ComparisonStatistics) -> Table:
             f"Variance: {results.get_title(SAMPLING_VARIANCE)}, {results.describe_mean(SAMPLING_VARIANCE)}.",
             *notes,
         )
-    table = add_columns(table, {title: cells for title, cells in columns.items() if any(cells)})
+    table = add_columns(
+        table, {title: [cell or "–" for cell in cells] for title, cells in columns.items() if any(cells)}
+    )
     return replace(table, title=f"Result of {count} seed{'s' * (count > 1)}: {table.title}", notes=notes)
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from math import isfinite
+from math import ceil, isfinite
+from operator import itemgetter
 from typing import Any
 
 from fedsim.analysis.results.digits import choose_digits, format_number
@@ -113,3 +114,14 @@ def add_columns(table: Table, columns: Mapping[str, Iterable[str]]) -> Table:
     """Return a table with further columns on its right."""
     rows = tuple((*row, *cells) for row, *cells in zip(table.rows, *columns.values(), strict=True))
     return replace(table, header=(*table.header, *columns), rows=rows)
+
+
+def split_columns(table: Table, most: int = 7) -> list[Table]:
+    """Divide a table that is too wide for a page into even parts with the same rows. The first has the caption."""
+    count = len(table.header) - 1
+    if count <= most:
+        return [table]
+    size = ceil(count / ceil(count / most))
+    picks = (itemgetter(0, *range(start, count + 1)[:size]) for start in range(1, count + 1, size))
+    first, *others = (Table("", pick(table.header), tuple(map(pick, table.rows))) for pick in picks)
+    return [replace(table, header=first.header, rows=first.rows), *others]

@@ -69,7 +69,7 @@ def chart_trials(name: str, tuning: GridSearchResults, label: str) -> TileMap:
     axes = [*map(label_positions, keys, texts), label_positions("", [])]
     notes = (
         f"score: {tuning.selection_metric_text}",
-        "darker is better; ×: diverged; framed: chosen",
+        "a stronger color is better; ×: diverged; framed: chosen",
         "a cell shows its best trial's mean, and a search chooses among the trials to which it gave the most seeds",
     )
     return TileMap(f"{name}: {tuning.get_verdict(label)}", axes[0], axes[1], tiles, notes)
