@@ -28,6 +28,7 @@ from typing import Literal, cast
 from PIL import Image
 from playwright.sync_api import Browser, Page, sync_playwright
 
+from fedsim.analysis.results.run_set import RunSet
 from fedsim.cli import main as fedsim
 from fedsim.service.app import create_app
 from fedsim.service.http_server import Server, open_listening_socket
@@ -115,12 +116,12 @@ def shoot(browser: Browser, pages: dict[str, tuple[str, str]], out: Path) -> Non
 
 def shoot_study(browser: Browser, store: Store, out: Path) -> None:
     """Save every page of a study in both themes, and the top of each as a small picture."""
-    rows = sorted(store.runs(), key=lambda row: row.started)
+    rows = [run.row for run in sorted(RunSet(store, store.runs()).runs, key=lambda run: run.position)]
     compared = "&".join(f"run={row.run}" for row in rows)
     pages = {
         "study": ("", ".runs"),
         "compare": (f"compare?{compared}&metric=test_accuracy&metric=sampling_variance", "#results"),
-        "run": (f"runs/{rows[-1].run}", ".panel"),
+        "run": (f"runs/{rows[0].run}", ".panel"),
         **{f"trials-{study}": (f"?trials={study}", ".runs") for study in Trials(store).list_studies()},
     }
     drawn = "() => [...document.querySelectorAll('.panel')].every((card) => card.querySelector('.xtick, .point'))"
@@ -132,6 +133,7 @@ def shoot_study(browser: Browser, store: Store, out: Path) -> None:
             page.get_by_text("no such page").wait_for()
             page.goto(f"{address}/#/{place}")
             page.wait_for_selector(".panel")
+            page.evaluate("document.querySelector('.folder')?.remove()")  # It names a path of this machine.
             for theme in THEMES:
                 page.emulate_media(color_scheme=theme)
                 page.wait_for_selector(f"[data-theme={theme}] {last}")

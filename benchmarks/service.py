@@ -3,7 +3,7 @@
     python -m benchmarks.service [--old PATH_OF_FEDSIM_0.6] [--folder FOLDER] [--save]
 
 The long run has random values of the metrics that its page reads. The list is that of `benchmarks.dashboard`. Each
-case gets a new server, and makes the requests of that release's page twice. `--folder` keeps the databases (1.5 GB).
+case gets a new server, and makes the requests of that release's page twice. `--folder` keeps the databases.
 """
 
 from __future__ import annotations

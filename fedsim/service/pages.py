@@ -37,7 +37,9 @@ def build_run_page(store: Store, run: str, drawing: Drawing, metrics: Sequence[s
         charts.append(render_chart(chart, drawing.points) | {"metrics": quantities[key]})
     has_estimate = any(map(is_estimate, shown.values()))
     recorded = {"round", *runs.metrics}
+    name = runs.runs[0].row.name
     return {
+        "title": f"{name.partition(': ')[0]}: {method.name}" if runs.runs[0].entry else name,
         "method": method.name,
         "shown": keys,
         "metrics": list_choices({key: runs.define(names[0]).display_name for key, names in quantities.items()}),
@@ -56,6 +58,7 @@ def build_compare_page(
     runs = results.runs
     if not metrics:
         planned = sorted(runs.runs, key=lambda run: (run.position, run.row.started))
+        planned.sort(key=lambda run: not (run.entry and run.entry.is_baseline))
         results = read_results(store, [run.row.run for run in planned])
     ranked = select_metrics(runs.metrics, "table", runs.define) or runs.metrics
     ranked.sort(key=lambda name: not all(run.choose_metric(name) for run in runs.runs))

@@ -75,7 +75,7 @@ export class Chart {
       const Plotly = await plotly();
       if (!charts.has(this)) return;
       const { traces, layout = {} } = this.make();
-      if (this.log) traces.forEach(hideNonPositive);
+      if (this.log) hideNonPositive(traces);
       await Plotly.react(this.plot, traces, this.layout(layout, traces), { displayModeBar: false, responsive: true, typesetMath: false });
     } finally {
       this.busy = false;
@@ -124,11 +124,10 @@ function legendRows(traces, width) {
   return Math.ceil(names.length / Math.max(1, Math.floor((width - 56) / entry)));
 }
 
-// A log axis cannot show values <= 0. Lines get a gap there, and bands are clipped at their smallest positive value.
-function hideNonPositive(trace) {
-  if (!trace.y || trace.type === "bar") return;
-  const smallest = Math.min(...trace.y.filter((value) => value > 0));
-  trace.y = trace.y.map((value) => (value > 0 ? value : trace.fill ? smallest : null));
+// A log axis cannot show values <= 0. Lines get a gap there, and bands end a little below the lines, as in figures.
+function hideNonPositive(traces) {
+  const floor = traces.flatMap((trace) => (trace.fill ? [] : trace.y)).reduce((least, value) => (value > 0 ? Math.min(least, value) : least), Infinity) / 3;
+  for (const trace of traces) trace.y = trace.y.map((value) => (trace.fill ? Math.max(value, floor) : value > 0 ? value : null));
 }
 
 function logAxis(traces) {

@@ -82,7 +82,7 @@ export function showList(main, params) {
     charts.update(list, buildRequest(view));
     redraw(container, list.rows.length ? listTable(list, view, { styles, expanded, change }) : empty(view));
     redraw(pager, ...pages(list.num_rows, Number(view.offset), change));
-    const counts = `${count(list.num_runs, "run")} in ${count(list.num_rows, "row")}; last values as mean ± standard deviation`;
+    const counts = `${count(list.num_runs, "run")} in ${count(list.num_rows, "row")}; last values as mean ± standard deviation${view.trials ? "; test metrics are validation scores" : ""}`;
     if (summary.textContent !== counts) summary.textContent = counts;
     actions.hidden = !list.num_runs && !picked;
     compare.textContent = picked > MAX_COMPARED_RUNS ? `Select at most ${MAX_COMPARED_RUNS} runs` : picked ? `Compare ${count(picked, "run")}` : "Compare";

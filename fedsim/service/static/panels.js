@@ -18,7 +18,7 @@ const KINDS = {
   },
   bars({ labels, values, x }) {
     const [along, size] = x ? ["x", "y"] : ["y", "x"]; // Without an axis title, the labels are words, which need room.
-    const trace = { type: "bar", orientation: x ? "v" : "h", [along]: labels.map(escapeLabel), [size]: values, marker: { color: color(0) }, texttemplate: "%{value:.3~g}", textangle: 0, hovertemplate: "%{label}: %{value:.3~g}<extra></extra>" };
+    const trace = { type: "bar", orientation: x ? "v" : "h", [along]: labels.map(escapeLabel), [size]: values, marker: { color: color(0) }, texttemplate: "%{value:.3~g}", textangle: 0, insidetextfont: { color: cssVariable("--on-accent") }, hovertemplate: "%{label}: %{value:.3~g}<extra></extra>" };
     return { traces: [trace], layout: { [`${along}axis`]: axis(x, { type: "category", autorange: Boolean(x) || "reversed" }) } };
   },
   heat({ rounds, clients, values, most }) {

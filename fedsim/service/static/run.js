@@ -41,8 +41,8 @@ export function showRun(main, id, params) {
     problem.replaceChildren();
     head.querySelector(".state")?.replaceWith(statusBadge(run.status, run.updated)); // a silent run becomes stale
     if (content === shown) return run.status === "running";
-    document.title = `${run.name} · fedsim`;
-    const title = h("div", { className: "title" }, h("h1", {}, run.name), statusBadge(run.status, run.updated), h("a", { href: `#/compare?run=${id}` }, "Compare"), h("a", { href: `${address}/rounds.csv`, download: "" }, "CSV"));
+    document.title = `${content.title} · fedsim`;
+    const title = h("div", { className: "title" }, h("h1", { title: run.name }, content.title), statusBadge(run.status, run.updated), h("a", { href: `#/compare?run=${id}` }, "Compare"), h("a", { href: `${address}/rounds.csv`, download: "" }, "CSV"));
     head.replaceChildren(title, runMetadata(run, content.method), tiles(run, content.latest));
     controls.hidden = false;
     offer(axes, Object.entries(content.axes), view.x ?? "round");
@@ -59,7 +59,7 @@ export function showRun(main, id, params) {
 
 function runMetadata(run, method) {
   const parts = [method, `seed ${run.seed}`, `${formatInteger(run.num_clients)} clients`, `started ${formatDateTime(run.started)}`];
-  return h("p", { className: "meta" }, parts.map((part) => h("span", {}, part)), h("span", { className: "mono", title: "run id" }, run.id), run.folder && h("span", { className: "mono" }, run.folder));
+  return h("p", { className: "meta" }, parts.map((part) => h("span", {}, part)), h("span", { className: "mono", title: "run id" }, run.id), run.folder && h("span", { className: "mono folder" }, run.folder));
 }
 
 function tiles(run, { rows }) {
