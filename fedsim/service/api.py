@@ -259,7 +259,7 @@ def _add_group_routes(router: APIRouter, state: ServiceState) -> None:
     ) -> run_groups.RunList:
         search = RunFilter(text, status=status, tag=tag or None)
         view = run_groups.ListView(search, where, by, column, sort, offset, limit)
-        return run_groups.RunList(state.find_trials(trials) if trials else index, view)
+        return run_groups.read_list(state.find_trials(trials) if trials else index, view)
 
     @router.get("/trials")
     def studies() -> list[str]:

@@ -6,13 +6,14 @@ values of some keys. Besides the keys of `RunSet`, there are `study`, `status` a
 
 from __future__ import annotations
 
+import json
 import operator
 import os
 import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from math import isfinite, nan
 from typing import Any
 
@@ -43,6 +44,7 @@ from fedsim.scenario.paper_names import format_setting
 from fedsim.service.run_comparison import MAX_SETTING_COLUMNS
 from fedsim.service.run_index import RunIndex
 from fedsim.store import queries
+from fedsim.store.database import Store
 from fedsim.store.search import ARCHIVED, RunFilter, find_runs, name_study
 from fedsim.store.tags import read_tags
 
@@ -92,20 +94,20 @@ def _pick_averaged(runs: RunSet, repeats: Iterable[Runs]) -> Runs:
 class RunList:
     """The rows of one view."""
 
-    def __init__(self, index: RunIndex, view: ListView) -> None:
-        self._store, self._view = index.store, view
-        known = index.read()
-        self._tags = read_tags(index.store)
+    def __init__(self, store: Store, view: ListView, stored: Sequence[RecordedRun], tags: str) -> None:
+        self._store, self._view = store, view
+        self._tags: dict[str, dict[str, str]] = json.loads(tags)
+        known = {run.row.run: run for run in stored}
         if any(vars(view.search).values()):
-            self._matches = [known[match.run] for match in find_runs(index.store, view.search) if match.run in known]
+            self._matches = [known[match.run] for match in find_runs(store, view.search) if match.run in known]
         else:
             self._matches = [run for name, run in known.items() if ARCHIVED not in self._tags.get(name, ())]
         self._studies: dict[RecordedRun, str] = {}
         for runs in _split(self._matches, lambda run: run.row.folder.rpartition(os.sep)[0]):
-            self._studies |= dict.fromkeys(runs, name_study(index.store, runs[0].row.folder))
-        self._all_repeats = RunSet.from_runs(index.store, self._matches).group_repeats()
+            self._studies |= dict.fromkeys(runs, name_study(store, runs[0].row.folder))
+        self._all_repeats = RunSet.from_runs(store, self._matches).group_repeats()
         self._repeat_of = {run: number for number, runs in enumerate(self._all_repeats) for run in runs}
-        self._runs = RunSet.from_runs(index.store, self._filter(self._matches))
+        self._runs = RunSet.from_runs(store, self._filter(self._matches))
 
     def _get_value(self, run: RecordedRun, key: str) -> str:
         if key in _OWN_FIELDS:
@@ -336,6 +338,14 @@ class RunList:
                 for name, metric in metrics.items()
             ],
         }
+
+
+_build_list = lru_cache(maxsize=2)(RunList)
+
+
+def read_list(index: RunIndex, view: ListView) -> RunList:
+    """Return a view's rows. They are kept until a run or a tag changes, because the table and the charts share them."""
+    return _build_list(index.store, view, tuple(index.read().values()), json.dumps(read_tags(index.store)))
 
 
 def _build_cell(numbers: Sequence[float], is_fraction: bool) -> dict[str, Any]:
