@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from contextvars import ContextVar
-from itertools import pairwise
 from typing import TypeVar
 
 import numpy as np
@@ -38,14 +37,20 @@ def map_on_idle_cores(function: Callable[[slice], T], blocks: Sequence[slice], v
     if helpers is None or threads < 2:
         return list(map(function, blocks))
     errors = np.geterr()
+    remaining = iter(range(len(blocks)))
+    results: dict[int, T] = {}
 
-    def run(start: int, stop: int) -> list[T]:
+    # Each thread takes the next block, so that a core that is busy after all delays little.
+    def run() -> None:
         with np.errstate(**errors):
-            return list(map(function, blocks[start:stop]))
+            for position in remaining:
+                results[position] = function(blocks[position])
 
-    own, *others = pairwise(len(blocks) * thread // threads for thread in range(threads + 1))
-    futures = [helpers.submit(run, *share) for share in others]
+    futures = [helpers.submit(run) for _ in range(threads - 1)]
     try:
-        return run(*own) + [result for future in futures for result in future.result()]
+        run()
     finally:
-        wait(futures)
+        finished, _ = wait([future for future in futures if not future.cancel()])
+    for future in finished:
+        future.result()
+    return [results[position] for position in range(len(blocks))]

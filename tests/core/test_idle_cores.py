@@ -15,6 +15,17 @@ def count_threads(size):
     return len(set(map_blocks(lambda _: threading.get_ident(), size)))
 
 
+def call_on_two_threads(function):
+    both = threading.Barrier(2, timeout=100)
+
+    def call(columns):
+        if columns.start < 2 * BLOCK:
+            both.wait()
+        return function()
+
+    return map_blocks(call, SIZE)
+
+
 def test_threads_keep_the_bits():
     terms = list(np.random.default_rng(0).random((3, SIZE)))
     with using_idle_cores(3):
@@ -26,13 +37,13 @@ def test_threads_keep_the_bits():
 def test_only_long_vectors_use_threads_and_none_remains():
     before = set(threading.enumerate())
     with using_idle_cores(2):
-        assert (count_threads(SIZE), count_threads(3 * BLOCK)) == (2, 1)
+        assert len(set(call_on_two_threads(threading.get_ident))) == 2
+        assert count_threads(3 * BLOCK) == 1
     assert count_threads(SIZE) == 1
     assert set(threading.enumerate()) <= before
 
 
 def test_threads_follow_the_callers_handling_of_overflow():
-    vector = np.zeros(SIZE)
-    vector[-1] = 1e308
+    caller = threading.get_ident()
     with using_idle_cores(2), np.errstate(over="raise"), pytest.raises(FloatingPointError):
-        add_vectors([vector, vector], np.empty(SIZE))
+        call_on_two_threads(lambda: threading.get_ident() == caller or np.full(1, 1e308) * 10)
