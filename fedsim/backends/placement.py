@@ -19,7 +19,7 @@ MIN_GAIN = 0.02
 """Clients leave their node's host only if that shortens the training by this fraction."""
 WAVE_BYTES, WAVE_PIECES = 64 << 20, 4
 """For each host, a wave has updates of this total size, or else this many pieces. They wait in memory until it ends."""
-WAITING_BYTES_PER_S = 1.5e9
+WAITING_BYTES_PER_S = 5e8
 """About how fast a host sets updates aside, and reads them again from outside the cache."""
 MIN_NODES_AT_ONCE = 4
 """How many nodes add up their updates in the same waves, unless there are more hosts. Each holds its sums meanwhile."""
