@@ -13,8 +13,9 @@ import numpy as np
 import pytest
 
 from fedsim.cli import main
-from fedsim.study.doctor import processes, sites, trials
-from fedsim.study.doctor.report import Outcome
+from fedsim.study.doctor import examination, processes, sites, trials
+from fedsim.study.doctor.machine import Machine
+from fedsim.study.doctor.report import Outcome, Report
 from fedsim.study.doctor.trials import Trained
 
 
@@ -57,6 +58,16 @@ def test_an_unreachable_cluster_fails_and_is_not_named(capsys):
     report = capsys.readouterr().out
     assert re.search("versions.*FAIL +connection", report, re.DOTALL)
     assert "localhost" not in report
+
+
+def test_a_gpu_that_only_ray_knows_fails_and_a_head_needs_no_fedsim(monkeypatch):
+    site = sites.ClusterSite("auto", {"head": {"Resources": {}}, "worker": {"Resources": {"CPU": 1, "GPU": 1}}})
+    worker = Machine({}, {}, (), None)
+    monkeypatch.setattr(site, "describe_machines", lambda: {"head": "no module named fedsim", "worker": worker})
+    monkeypatch.setattr(examination, "check_versions", lambda: None)
+    lines = []
+    assert examination._survey_cluster(Report(lines.append), site, "auto") == {"worker": worker}
+    assert re.findall(r"(warn|FAIL) +(\w+)", "\n".join(lines)) == [("warn", "start"), ("FAIL", "GPUs")]
 
 
 def test_a_malformed_address_is_rejected(capsys):

@@ -9,29 +9,20 @@ from fedsim.core import CapacityError
 from fedsim.study.doctor import sites
 from fedsim.study.doctor.machine import Machine
 from fedsim.study.doctor.trials import TRIALS, Trained
-from tests.cluster.lab import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.ray, pytest.mark.slow, pytest.mark.needs("g++")]
 
 
-def wait_for(lab, machine):
-    with lab.connect():
-        wait_until(lambda: lab.find_id(machine))
-
-
 @pytest.mark.full
-def test_each_kind_of_device_is_tested_once_and_a_machine_without_its_gpu_fails(lab, tmp_path):
-    spare = lab.join(lab.add_spare(), gpus=1, setup="export SIMULATED_CUDA_COUNT=0")
-    lab.call(wait_for, lab, spare)
+@pytest.mark.timeout(1200)
+def test_each_kind_of_device_is_tested_once(lab):
     done = lab.fedsim("doctor", "--address", lab.address, "--device", "cuda")
     report = done.stdout
-    (tmp_path / "report.txt").write_text(report)
-    assert done.returncode == 1, report + done.stderr
-    assert re.findall(r"^  FAIL +(\w+)", report, re.MULTILINE) == ["GPUs"], report
+    assert done.returncode == 0, report + done.stderr
     assert re.findall(r"^  ok +(\w+)", report, re.MULTILINE) == ["versions", *TRIALS, *TRIALS, "ray"]
     assert "2 x simulated" in report
     assert "10.77." not in report
-    assert f"machine 3 is {spare.address}" in done.stderr
+    assert f"machine 2 is {lab.net.machines['two'].address}" in done.stderr
 
 
 def try_busy_gpus(lab):

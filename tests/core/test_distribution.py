@@ -110,14 +110,23 @@ def test_a_wheel_from_the_source_distribution_runs_by_itself(source: Path, tmp_p
         compiler == "cc"
     )
     commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=source.parent / "checkout")
-    if compiler == "cc":
-        doctor = [sys.executable, "-m", "fedsim", "doctor"]
-        done = subprocess.run(doctor, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stdout + done.stderr
-        assert commit.decode() in done.stdout
-        assert re.search(r"ok +CNN +native .* ok +processes .* ok +ray ", done.stdout, re.DOTALL)
     code = "from fedsim.system.versions import read_commit; print(read_commit())"
     assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=env) == commit
     old = [sys.executable, "-c", "from strategies.fedavg import FedAvg; from clients import kernels"]
     done = subprocess.run(old, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=500, check=False)
     assert (done.returncode, done.stderr.count("DeprecationWarning")) == (0, 2), done.stderr
+
+
+@pytest.mark.full
+@pytest.mark.ray
+def test_the_doctor_runs_from_a_wheel(source: Path, tmp_path: Path, monkeypatch):
+    monkeypatch.setenv("CC", "no-such-compiler")
+    shutil.rmtree(source / "build", ignore_errors=True)
+    with zipfile.ZipFile(build("build_wheel", source, tmp_path)) as file:
+        file.extractall(tmp_path / "installed")
+    command = [sys.executable, "-m", "fedsim", "doctor"]
+    env = {"PYTHONPATH": str(tmp_path / "installed"), "PATH": "/usr/bin:/bin"}
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    # The checkout has the native library, so the warning shows that the wheel's code ran.
+    assert re.search(r"warn +library .* ok +CNN .* ok +processes .* ok +ray ", done.stdout, re.DOTALL)
