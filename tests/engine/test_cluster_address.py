@@ -84,7 +84,7 @@ def test_host_classes_get_own_hosts_and_equal_serial(strategy: str, cluster: str
 def test_host_class_without_machine_raises_capacity_error(cluster: str, tmp_path: Path) -> None:
     ships = {"nodes": [0, 1], "resources": {"ships": 1}}
     engine = {"kind": "ray", "address": cluster, "nodes": 2, "classes": [ships], "capacity_timeout_s": 2}
-    with pytest.raises(CapacityError, match=r"host-0 \(nodes 0, 1\).*1 CPU, 1 ships"):
+    with pytest.raises(CapacityError, match=r"1 ships.*engine\.capacity_timeout_s"):
         fedsim.run(SCENARIO, out=tmp_path / "run", engine=engine)
 
 

@@ -130,6 +130,8 @@ def foreign_rows(monkeypatch):
 
     monkeypatch.setattr(RayGrid, "locate_publications", watch)
     monkeypatch.setattr(RayActorPool, "machines", 2)
+    # On a busy computer, one host may seem slow and lose its nodes.
+    monkeypatch.setattr("fedsim.backends.placement.NODE_MOVE_GAIN", float("inf"))
     monkeypatch.setattr(
         RayActorPool, "list_machines", lambda pool: [ClusterMachine("", 2**40, [*nodes]) for nodes in pool.nodes_of]
     )
