@@ -1,12 +1,13 @@
-"""What the README says about its first comparison. `test_other_processors.py` repeats it, since the digits may vary."""
+"""What the README says about its first comparison. `test_other_processors.py` repeats this test."""
 
-from pathlib import Path
+import re
 
 import pytest
 
 import fedsim
+from tests.docs.test_pages import ROOT, read_code_blocks
 
-SCENARIO = Path(__file__).parents[2] / "scenarios" / "first-comparison.yaml"
+SCENARIO = ROOT / "scenarios" / "first-comparison.yaml"
 
 
 @pytest.mark.slow
@@ -16,6 +17,10 @@ def test_the_claims_of_the_readme_hold(tmp_path, quick_studies):
     study = fedsim.compare(SCENARIO, out=tmp_path / "study")
     fedavg, fedvarp, fedstale, fedau, gossip = study.table.itertuples()
     assert study.table.test_accuracy_seeds.tolist() == [10] * 5
+    (table,) = read_code_blocks(ROOT / "README.md", "text")
+    shown = [float(mean) for mean in re.findall(r"([\d.]+) ±", table)]
+    # Another processor may classify a few test examples differently.
+    assert study.table.test_accuracy.tolist() == pytest.approx(shown, abs=0.002)
 
     for storing in (fedvarp, fedstale):
         assert 0.35 < storing.sampling_variance / fedavg.sampling_variance < 0.65
