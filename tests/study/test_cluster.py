@@ -151,7 +151,8 @@ def test_interrupted_cluster_study_saves_and_resumes_its_runs(
     scenario["strategy"]["log_file"] = str(marks)
 
     def interrupt() -> None:
-        while not marks.exists() or marks.read_text().count("\n") < 8:
+        # fedsim calls `step` several times before and in each round.
+        while not marks.exists() or marks.read_text().count("\n") < 30:
             time.sleep(0.05)
         os.kill(os.getpid(), signal.SIGINT)
 
