@@ -64,7 +64,8 @@ def build_compare_page(
     ranked.sort(key=lambda name: not all(run.choose_metric(name) for run in runs.runs))
     metrics = [name for name in dict.fromkeys(metrics) if name in runs.metrics] or ranked[:1]
     drawing = replace(drawing, band=resolve_band(results, drawing.band))
-    lines, styles = {}, {}
+    lines: dict[str, list[Any]] = {}
+    styles: dict[str, int] = {}
     for label, method in results.methods.items():
         own = {method.name: [*results.drawn[label].values()]}
         if is_apart:

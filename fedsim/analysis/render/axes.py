@@ -261,7 +261,7 @@ def _draw_line(axes: Axes, line: Line) -> Artist:
 
 def _draw_boxes(axes: Axes, boxes: Boxes, scale: AxisOptions) -> Artist:
     x, width, y, height = map(np.ravel, np.broadcast_arrays(boxes.left, boxes.width, boxes.bottom, boxes.height))
-    corners = np.array([[x, x + width, x + width, x], [y, y, y + height, y + height]]).T
+    corners: Any = np.array([[x, x + width, x + width, x], [y, y, y + height, y + height]]).T
     color = "0.75" if boxes.style is None else AREA_COLORS[boxes.style]
     drawn = PolyCollection(corners, facecolors=color, edgecolors="white", lw=0.5 * boxes.has_edges, snap=True)
     drawn.sticky_edges.y.append(0)

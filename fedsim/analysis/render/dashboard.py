@@ -73,7 +73,12 @@ def _render_lines(chart: MetricSubplot, points: int) -> dict[str, Any]:
         kept = select_downsampled_indices(curve.mean, points)
         arrays = {"x": curve.rounds, "mean": curve.mean, "low": curve.low, "high": curve.high}
         curves.append({"name": name, "style": styles[name]} | {key: to_json_list(a[kept]) for key, a in arrays.items()})
-    content = {"kind": "lines", "caption": describe_panel_bands([chart]), "curves": curves, "x": chart.x_label}
+    content: dict[str, Any] = {
+        "kind": "lines",
+        "caption": describe_panel_bands([chart]),
+        "curves": curves,
+        "x": chart.x_label,
+    }
     # The axis follows the data, but stays within the values that the quantity can have.
     drawn = np.concatenate([np.zeros(0), *(curve.mean for curve in chart.curves.values())])
     is_share = (chart.in_percent or chart.metric in _OTHER_SHARES) and not (drawn > 1.001).any()

@@ -6,21 +6,11 @@ A release of Ray may change these calls, so each function has a fallback with wh
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 log = logging.getLogger(__name__)
 
 Resources = dict[str, float]
-
-
-@contextmanager
-def _falling_back(subject: str) -> Iterator[None]:
-    try:
-        yield
-    except Exception:  # A changed call may raise anything.
-        log.debug("Ray does not tell %s", subject, exc_info=True)
 
 
 def _get_cluster_state() -> Any:
@@ -31,8 +21,10 @@ def _get_cluster_state() -> Any:
 
 def list_draining_machines() -> set[str]:
     """Return Ray's ids of the machines that it will shut down. The fallback is none, so they are lost unannounced."""
-    with _falling_back("which machines it drains"):
+    try:
         return set(_get_cluster_state().get_draining_nodes())
+    except Exception:  # A changed call may raise anything.
+        log.debug("Ray does not tell which machines it drains", exc_info=True)
     return set()
 
 
@@ -47,9 +39,11 @@ def read_free_resources() -> dict[str, Resources]:
     draining = list_draining_machines()
     totals = {node["NodeID"]: node["Resources"] for node in api.nodes() if node["Alive"]}
     machines = [machine for machine in totals if machine not in draining]
-    with _falling_back("what is free on each machine"):
+    try:
         reported = _get_cluster_state().available_resources_per_node()
         return {machine: dict(reported.get(machine, {})) for machine in machines}
+    except Exception:  # A changed call may raise anything.
+        log.debug("Ray does not tell what is free on each machine", exc_info=True)
     left = dict(api.available_resources())
     free = {}
     for machine in machines:

@@ -189,7 +189,7 @@ class ReturnedRun:
 
     def _list_files(self, run: str) -> dict[str, Path]:
         """Return the stored files that a worker has written, by their names in its folder."""
-        files = {}
+        files: dict[str, Path] = {}
         for name in RUN_OUTPUT_NAMES:
             if not name.startswith(DRIVER_OUTPUTS):
                 top = self._locate(name, run)
