@@ -109,12 +109,11 @@ def _describe_workers(address: str, job: ExecutableRun) -> RayEngine:
 def group_runs_into_tasks(scenarios: list[Scenario], cores: int, *, lanes: bool) -> RunBatchingPlan:
     """Split a study's runs into groups, one per Ray task, for a cluster with `cores` cores.
 
-        >>> from fedsim.engine.checkpoint.location import check_checkpoint_path
-    from fedsim.scenario import from_dict
-        >>> digits, linear = {"dataset": "digits", "clients": 5}, {"name": "linear"}
-        >>> one = from_dict({"name": "a", "rounds": 9, "data": digits, "model": linear, "engine": {"kind": "serial"}})
-        >>> [len(group) for group in group_runs_into_tasks([one] * 60, 2, lanes=True).groups]
-        [10, 10, 10, 10, 10, 10]
+    >>> from fedsim.scenario import from_dict
+    >>> digits, linear = {"dataset": "digits", "clients": 5}, {"name": "linear"}
+    >>> one = from_dict({"name": "a", "rounds": 9, "data": digits, "model": linear, "engine": {"kind": "serial"}})
+    >>> [len(group) for group in group_runs_into_tasks([one] * 60, 2, lanes=True).groups]
+    [10, 10, 10, 10, 10, 10]
     """
     max_size = min(MAX_RUNS_PER_GROUP, max(MIN_RUNS_PER_TASK, -(-len(scenarios) // (TASKS_PER_CORE * cores))))
     return group_runs_for_batching(scenarios, cores, lanes=lanes, max_group_size=max_size)
