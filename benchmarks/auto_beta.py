@@ -10,7 +10,6 @@ data, initial parameters and client availability.
 from __future__ import annotations
 
 import argparse
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ import numpy as np
 
 import fedsim
 from fedsim.analysis.comparison import Comparison
+from fedsim.analysis.render.markdown import join_cells
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 
 CARDS = [f"{paper}-{data}" for paper in ("fedau", "fedvarp", "fedstale") for data in ("digits", "synthetic")]
@@ -38,7 +38,7 @@ def run_card(card: str, seeds: int, out: Path, parallel: int | None) -> Comparis
     return fedsim.compare(path, betas, seeds, last=3, out=out / card, parallel=parallel, probe=None)
 
 
-def format_row(card: str, comparison: Comparison) -> str:
+def format_row(card: str, comparison: Comparison) -> list[str]:
     """Return one card's row of the table. `auto` is "no worse" unless its interval lies below the best fixed beta."""
     accuracies = {beta: 100 * np.array(comparison.values(comparison.measures[0], beta)) for beta in (*FIXED, AUTO)}
     best = max(FIXED, key=lambda beta: float(accuracies[beta].mean()))
@@ -46,7 +46,7 @@ def format_row(card: str, comparison: Comparison) -> str:
     gain = compute_t_confidence_interval(accuracies[AUTO] - accuracies[best])
     curve = comparison.rounds.query("metric == 'beta'")
     late = curve[curve["round"] > curve["round"].max() / 2]["value"].mean()
-    cells = [
+    return [
         card,
         str(len(accuracies[AUTO])),
         *(f"{accuracies[beta].mean():.1f}" for beta in (*FIXED, AUTO)),
@@ -55,7 +55,6 @@ def format_row(card: str, comparison: Comparison) -> str:
         f"{worst - accuracies[best].mean():.1f}",
         f"{late:.2f}",
     ]
-    return f"| {' | '.join(cells)} |"
 
 
 def main() -> None:
@@ -65,20 +64,9 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=Path("runs/auto-beta"))
     parser.add_argument("--parallel", type=int)
     options = parser.parse_args()
-    header = (
-        "card",
-        "seeds",
-        *(f"beta {beta}" for beta in FIXED),
-        AUTO,
-        "auto - best fixed",
-        "no worse",
-        "cost",
-        "auto's beta",
-    )
-    sys.stdout.write(f"| {' | '.join(header)} |\n|---|{'--:|' * (len(header) - 1)}\n")
-    for card in CARDS:
-        sys.stdout.write(format_row(card, run_card(card, options.seeds, options.out, options.parallel)) + "\n")
-        sys.stdout.flush()
+    header = ["card", "seeds", *(f"beta {beta}" for beta in FIXED), AUTO, "auto - best fixed", "no worse", "cost"]
+    rows = (format_row(card, run_card(card, options.seeds, options.out, options.parallel)) for card in CARDS)
+    print(join_cells([*header, "auto's beta"], rows))
 
 
 if __name__ == "__main__":

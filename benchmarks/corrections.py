@@ -9,11 +9,11 @@ the range of its last 200 rounds is shown.
 
 from __future__ import annotations
 
-import sys
 from dataclasses import replace
 
 import numpy as np
 
+from fedsim.analysis.render.markdown import join_cells
 from fedsim.conformance import QuadraticProblem, simulate
 from fedsim.conformance.simulator import draw_bernoulli_cohorts
 from fedsim.core import Rule
@@ -48,14 +48,9 @@ def describe_final_value(rule: Rule) -> str:
     return f"{values[-1]:.4f}" if high - low < 1e-6 else f"{low:.2f} to {high:.2f}"
 
 
-def table() -> str:
-    """Return a Markdown table of the final parameter for each strategy and drift correction."""
-    lines = [f"| rule | none | {' | '.join(NAMES)} |", "|---|--:|" + "--:|" * len(NAMES)]
+if __name__ == "__main__":
+    rows = []
     for name, rule in RULES.items():
         corrected = (replace(rule, correction=get_catalog()[word]()) for word in NAMES)
-        lines.append(f"| {name} | {' | '.join(describe_final_value(one) for one in (rule, *corrected))} |")
-    return "\n".join(lines)
-
-
-if __name__ == "__main__":
-    sys.stdout.write(table() + "\n")
+        rows.append([name, *map(describe_final_value, (rule, *corrected))])
+    print(join_cells(["rule", "none", *NAMES], rows))

@@ -20,6 +20,8 @@ import numpy as np
 
 import fedsim
 from benchmarks.report import circumstances
+from fedsim.analysis.render.figures import render_panels_png
+from fedsim.analysis.views.chart import AxisOptions, Line, Plot
 from fedsim.core import EnvironmentInfo, Layout
 from fedsim.graphs.topology import Regular
 from fedsim.strategies.gossip import merge
@@ -144,24 +146,18 @@ def merging(count: int = 1000, repeats: int = 5) -> None:
 
 def figure(path: str, rounds: int = 200) -> None:
     """Draw each layer's weight variance, relative to its start, over the rounds."""
-    from matplotlib.backends.backend_agg import FigureCanvasAgg
-    from matplotlib.figure import Figure
-
-    drawn = Figure(figsize=(12, 3.6), layout="constrained")
-    FigureCanvasAgg(drawn)
-    panels = drawn.subplots(1, len(VARIANTS), sharey=True)
-    for panel, (name, options) in zip(panels, VARIANTS.items(), strict=True):
+    plots = []
+    for name, options in VARIANTS.items():
         scenario = {**digits([64] * 4, 1, rounds, **options), "evaluate": {"every": rounds}}
         with tempfile.TemporaryDirectory() as folder:
             found = fedsim.run(scenario, out=Path(folder) / "run").rounds
         start = found[found["metric"].str.startswith("variance_before.") & (found["round"] == 1)]
+        lines = []
         for number, (metric, first) in enumerate(zip(start["metric"], start["value"], strict=True), start=1):
             curve = found[found["metric"] == metric.replace("before", "merged")].sort_values("round")
-            panel.semilogy(curve["round"], curve["value"] / first, label=f"layer {number}")
-        panel.set(title=name, xlabel="round")
-    panels[0].set_ylabel("weight variance after the merge\n(start = 1)")
-    panels[-1].legend(frameon=False)
-    drawn.savefig(path, dpi=130)
+            lines.append(Line(curve["round"], curve["value"] / first, f"layer {number}", number))
+        plots.append(Plot(name, AxisOptions("round"), AxisOptions("variance (start = 1)", is_log=True), lines))
+    Path(path).write_bytes(render_panels_png("The weights after the merge", plots))
     print(f"wrote {path}")
 
 

@@ -7,9 +7,9 @@ import platform
 import re
 import shlex
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 
+from fedsim.analysis.render.markdown import join_cells
 from fedsim.clients.kernels.native.library import describe_vectors
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 
@@ -18,18 +18,7 @@ README = Path(__file__).parents[1] / "README.md"
 LOAD_AT_START = os.getloadavg()[0]
 HEADLINE = "Other simulators"
 """The section whose table the README repeats."""
-
-
-def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Return a table in Markdown; the first column is text, the others are numbers.
-
-    >>> print(table(["a", "b"], [["x", "1"]]))
-    | a | b |
-    |---|---:|
-    | x | 1 |
-    """
-    lines = [list(header), ["---", *["---:"] * (len(header) - 1)], *map(list, rows)]
-    return "\n".join(("|" + "|".join(line) + "|") if line[0] == "---" else f"| {' | '.join(line)} |" for line in lines)
+table = join_cells
 
 
 def circumstances() -> str:

@@ -18,6 +18,7 @@ import numpy as np
 
 import fedsim
 from fedsim.analysis.comparison import Comparison
+from fedsim.analysis.render.markdown import join_cells
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 
 RULES = ("fedavg", "fedau", "fedstale", "fedvarp", "mifa")
@@ -71,9 +72,8 @@ def table(data: str, pattern: str, comparison: Comparison) -> str:
             mean = f"**{mean}**"
         return mean if line == FIRST else f"{mean} ({gain.mean:+.1f} ± {gain.half_width:.1f})"
 
-    lines = [f"| {data}, {pattern} | {' | '.join(CORRECTIONS)} |", f"|---|{'--:|' * len(CORRECTIONS)}"]
-    lines += [f"| {rule} | {' | '.join(cell(f'{rule} {word}') for word in CORRECTIONS)} |" for rule in RULES]
-    return "\n".join(lines)
+    rows = ([rule, *(cell(f"{rule} {word}") for word in CORRECTIONS)] for rule in RULES)
+    return join_cells([f"{data}, {pattern}", *CORRECTIONS], rows)
 
 
 def main() -> None:

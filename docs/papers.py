@@ -10,6 +10,7 @@ import json
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from math import nan
 from pathlib import Path
 from shutil import copyfile
 from typing import Any
@@ -20,8 +21,10 @@ from rare_clients import SERIES, TASKS, draw_differences, read_columns, tabulate
 from fedsim.analysis.cards.files import JSON_FILE
 from fedsim.analysis.cards.records import RECORDS_FILE, read_records
 from fedsim.analysis.render.figures import render_panels_png
-from fedsim.analysis.render.markdown import escape_markdown
+from fedsim.analysis.render.markdown import escape_markdown, join_cells
 from fedsim.analysis.results.methods import assign_styles
+from fedsim.analysis.results.paired_statistics import PairedDifference
+from fedsim.analysis.views.cells import format_difference_with_interval
 from fedsim.analysis.views.chart import AxisOptions, Line, Plot
 from fedsim.study.reproduce import list_builtin_cards, read_card_section
 
@@ -137,8 +140,8 @@ def build_pages() -> dict[str, str]:
         "published": _format_published(recorded),
         "headline numbers": _format_published(recorded, headline=True),
         "unpublished": _format_unpublished(recorded),
-        "results": _format_table(*tabulate(read_columns(recorded, TASKS)), numeric=True),
-        "series": _format_table(*tabulate(read_columns(recorded, SERIES)), numeric=True),
+        "results": join_cells(*tabulate(read_columns(recorded, TASKS))),
+        "series": join_cells(*tabulate(read_columns(recorded, SERIES))),
     }
     marked = re.compile(rf"<!-- ({'|'.join(blocks)}) -->\n.*?<!-- end -->", re.DOTALL)
     pages = {
@@ -148,11 +151,9 @@ def build_pages() -> dict[str, str]:
         for page in ("explanation/published-numbers.md", "explanation/rare-clients.md", "../README.md")
     }
     missing = [name for name in list_builtin_cards() if name not in {result["card"] for result in results}]
-    sections = [
-        "\n\n".join(_format_card(result, results)).replace("\n\n\n", "\n\n").rstrip() + "\n" for result in results
-    ]
+    sections = ["\n\n".join(_format_card(result, results)) for result in results]
     parts = [INTRO, _format_overview(results), *sections, _format_missing_cards(missing)]
-    return pages | {"reference/paper-reproductions.md": "\n".join(part for part in parts if part)}
+    return pages | {"reference/paper-reproductions.md": "\n\n".join(part.strip() for part in parts if part) + "\n"}
 
 
 def _format_published(results: Mapping[str, Result], *, headline: bool = False) -> str:
@@ -182,10 +183,10 @@ def _format_published(results: Mapping[str, Result], *, headline: bool = False) 
             )
     header = ("source", "entry", "published", "fedsim", "verdict", "tolerance", "seeds", "time", "card")
     if not headline:
-        return _format_table(header, rows)
+        return join_cells(header, rows, ())
     excerpt = [row[:6] for row in rows if row[0] in (SOURCES[FEDVARP], SOURCES["fedstale-carbon-mnist"])]
     legend = "In this excerpt, accuracies are in percent, and † marks a value that plain FedAvg would meet too:"
-    return f"{_count_experiments(results)}\n{legend}\n\n" + _format_table(header[:6], excerpt)
+    return f"{_count_experiments(results)}\n{legend}\n\n" + join_cells(header[:6], excerpt, ())
 
 
 def _is_met_by_fedavg(number: Result, numbers: Sequence[Result]) -> bool:
@@ -230,7 +231,7 @@ def _format_unpublished(results: Mapping[str, Result]) -> str:
             (table,) = (table for table in results[name]["tables"] if table["metric"] == "summary")
             rows = [row for row in table["rows"] if row[0] in entries]
             parts.append(_format_saved_table(table | {"title": f"{source}: {name}", "rows": rows}))
-    return "\n".join(parts)
+    return "\n\n".join(parts)
 
 
 def _format_value(metric: str, value: object) -> str:
@@ -265,7 +266,7 @@ def _format_not_run(result: Result) -> str:
 
 def _format_saved_table(table: Result) -> str:
     header, *body = ([escape_markdown(cell) for cell in row] for row in (table["header"], *table["rows"]))
-    return f"**{escape_markdown(table['title'])}**\n\n" + _format_table(header, body, numeric=True)
+    return f"**{escape_markdown(table['title'])}**\n\n" + join_cells(header, body)
 
 
 def _format_overview(results: Sequence[Mapping[str, Any]]) -> str:
@@ -276,7 +277,7 @@ def _format_overview(results: Sequence[Mapping[str, Any]]) -> str:
         counts = [verdicts.count(verdict) for verdict in VERDICTS]
         cells = map(str, [*counts, len(verdicts) - sum(counts)])
         rows.append((f"[{result['card']}](#{result['card']})", *cells))
-    return "## Claims per card\n\n" + _format_table(("card", "hold", "fail", "undecided"), rows, numeric=True)
+    return "## Claims per card\n\n" + join_cells(("card", "hold", "fail", "undecided"), rows)
 
 
 def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -316,7 +317,7 @@ def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]
         )
         for claim in result["claims"]
     ]
-    yield _format_table(("claim", "verdict", "difference", "test"), rows)
+    yield join_cells(("claim", "verdict", "difference", "test"), rows, ())
     claimed_metrics = {claim["metric"] for claim in result["claims"]} | {"published"}
     if "runs" in result:
         # The page on published numbers shows the other tables.
@@ -330,17 +331,8 @@ def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]
 
 def _format_difference(difference: Mapping[str, Any]) -> str:
     """Format a mean difference, followed by its confidence interval if it has one."""
-    if not isinstance(difference["mean"], float | int):
-        return "–"
-    if not isinstance(difference["low"], float | int):
-        return f"{difference['mean']:+.3g}"
-    return f"{difference['mean']:+.3g} [{difference['low']:+.3g}, {difference['high']:+.3g}]"
-
-
-def _format_table(header: Sequence[str], rows: Sequence[Sequence[str]], *, numeric: bool = False) -> str:
-    """Format a Markdown table. With `numeric`, all columns except the first are aligned to the right."""
-    alignment = [":--", *(["--:" if numeric else ":--"] * (len(header) - 1))]
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, alignment, *rows)) + "\n"
+    mean, low, high = (float(difference[key]) for key in ("mean", "low", "high"))
+    return format_difference_with_interval(PairedDifference(mean, low, high, 0, nan))
 
 
 def _format_missing_cards(names: Sequence[str]) -> str:
@@ -355,7 +347,7 @@ def _format_missing_cards(names: Sequence[str]) -> str:
         cells = (f"`fedsim reproduce {name}`", escape_markdown(card.title), f"{dataset}{note}")
         rows.append((*cells, f"{card.hours.full:g}", f"{60 * card.hours.quick:.2g}"))
     header = ("command", "experiment", "data", "hours", "minutes with `--quick`")
-    return "## Cards without a full run\n\nThe times are estimates for two cores.\n\n" + _format_table(header, rows)
+    return "## Cards without a full run\n\nThe times are estimates for two cores.\n\n" + join_cells(header, rows, ())
 
 
 if __name__ == "__main__":

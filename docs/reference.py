@@ -19,6 +19,7 @@ import click
 from markdown.extensions.toc import slugify
 
 from fedsim import participation, strategies
+from fedsim.analysis.render.markdown import join_cells
 from fedsim.cli import COMMANDS
 from fedsim.cli.commands import LazyCommandGroup
 from fedsim.core import personalization
@@ -190,12 +191,13 @@ def _insert_needs_table(page: str) -> str:
     parties = [(_format_feature(feature), feature.needs, feature.lacks) for feature in FEATURES]
     for prefix, configs in (("", _create_defaults(strategies)), ("the correction ", _create_defaults(corrections))):
         parties += [(f"{prefix}`{name}`", collect_needs(one), collect_lacks(one)) for name, one in configs.items()]
-    rows = ["| Need | Meaning | Needed by | Not provided with |\n|---|---|---|---|\n"]
+    rows = []
     for need, meaning in NEEDS.items():
         needed = "; ".join(title for title, needs, _ in parties if need in needs) or "a plugin that declares it"
         lacking = "; ".join(title for title, _, lacks in parties if need in lacks)
-        rows.append(f"| `{need}` | {meaning} | {needed} | {lacking} |\n")
-    return re.sub(r"(?m)^\| Need \|.*\n(\|.*\n)*", lambda _: "".join(rows), page, count=1)
+        rows.append((f"`{need}`", meaning, needed, lacking))
+    table = join_cells(("Need", "Meaning", "Needed by", "Not provided with"), rows, ())
+    return re.sub(r"(?m)^\| Need \|.*\n(\|.*\n)*", lambda _: f"{table}\n", page, count=1)
 
 
 def _format_feature(feature: Feature) -> str:

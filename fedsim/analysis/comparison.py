@@ -72,12 +72,12 @@ class Comparison(ComparisonStatistics):
 
         The list is empty unless all compared runs simulate time.
         """
-        return build_budget_curves(self._budget_metric, self.labels, self._results.read_budget_curves)
+        return build_budget_curves(self._budget_metric, self._results)
 
     @cached_property
     def panels(self) -> list[Chart]:
         """The subplots of the comparison's figure: accuracy, loss, paired differences, variance and client scores."""
-        return build_comparison_panels(self, self.curves_by_time_and_updates)
+        return build_comparison_panels(self)
 
     def plot(self) -> Figure:
         """Return a matplotlib figure of each strategy's learning curves and paired differences to the baseline."""

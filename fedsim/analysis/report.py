@@ -23,12 +23,12 @@ from fedsim.analysis.results.grouped import Results, reduce_curve
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, find_common_scenario_name, flatten_yaml
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.vectors import read_cluster_assignments
-from fedsim.analysis.views.budgets import build_budget_curves, list_budget_tables
+from fedsim.analysis.views.budgets import list_budget_tables
 from fedsim.analysis.views.chart import Chart, MetricSubplot, name_methods
 from fedsim.analysis.views.clients import build_client_tables
 from fedsim.analysis.views.comparison import arrange_panels, build_metric_table, plot_metric
 from fedsim.analysis.views.run import MAX_HEAT_MAPS, chart_clusters, chart_graphs, chart_participation
-from fedsim.analysis.views.table import Table
+from fedsim.analysis.views.table import Table, format_hyperparameter_value
 from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import get_display_name
@@ -71,11 +71,7 @@ class Report:
         bands = {metric: results.compute_bands(metric, "ci", 400) for metric, _ in self.reported_metrics}
         plots = [plot_metric(results, metric, curves) for metric, curves in bands.items() if curves]
         main = plots[0].metric if plots else ""
-        budgets = build_budget_curves(main, [*results.groups], results.read_budget_curves)
-        return [
-            *arrange_panels(results, plots, results.compare(main), budgets, "ci"),
-            *self._build_client_cluster_plots(),
-        ]
+        return [*arrange_panels(results, plots, results.compare(main), main, "ci"), *self._build_client_cluster_plots()]
 
     @cached_property
     def _named_panels(self) -> list[Chart]:
@@ -107,7 +103,10 @@ class Report:
         with_values.sort(key=lambda key: len({values.get(key) for values in settings}) == 1)
         seeds = ("seeds", *(", ".join(map(str, runs)) for runs in self.results.drawn.values()))
         excluded = [("not counted", *map(self.results.describe_excluded, groups))] if self.excluded_runs_note else []
-        rows = [(key, *(_truncate_text(values.get(key, "")) for values in settings)) for key in with_values[:60]]
+        rows = [
+            (key, *(format_hyperparameter_value(values.get(key, "")) for values in settings))
+            for key in with_values[:60]
+        ]
         return Table("Settings", ("", *self.results.titles.values()), (seeds, *excluded, *rows))
 
     @property
@@ -210,7 +209,3 @@ def build_report(store: Store, rows: Sequence[RunRow], title: str | None = None)
     return Report(
         store, tuple(rows), title or find_common_scenario_name(row.name for row in rows) or f"{len(rows)} runs"
     )
-
-
-def _truncate_text(text: str, max_length: int = 48) -> str:
-    return text if len(text) <= max_length else text[: max_length - 1] + "…"

@@ -1,11 +1,16 @@
 """Curves and tables over simulated seconds and client updates."""
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 
 import fedsim
 from fedsim.analysis.frames import open_database_for_reading
 from fedsim.analysis.report import build_report
+from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.results.run_sources import describe_run
 from fedsim.analysis.views.budgets import add_time_and_update_count_plots, build_budget_curves
 from fedsim.analysis.views.chart import MetricSubplot
 from fedsim.analysis.views.clients import build_staleness_panels
@@ -32,12 +37,16 @@ RUNS = {
 }
 
 
-def read(metric, label):
-    return {seed: run[metric] for seed, run in RUNS[label].items() if metric in run}
+def collect(without=""):
+    seeds = {f"{label} {seed}": run for label, runs in RUNS.items() for seed, run in runs.items()}
+    summaries = ({"run": name, "seed": int(name[-1]), "status": "completed"} for name in seeds)
+    runs = RunSet(None, [describe_run(Path("none"), summary) for summary in summaries])
+    runs.add_curves({(name, m): curve for name, run in seeds.items() for m, curve in run.items() if m != without})
+    return Results(runs, {"rounds": runs.runs[:2], "steps": runs.runs[2:]})
 
 
 def test_seeds_are_averaged_at_equal_times_and_not_in_equal_rounds():
-    time, updates = build_budget_curves("test_accuracy", [*RUNS], read)
+    time, updates = build_budget_curves("test_accuracy", collect())
     curve = time.build_mean_curves_plot().curves["rounds"]
     assert curve.rounds[-1] == 40
     np.testing.assert_allclose([curve.low, curve.high], [curve.rounds / 100] * 2, atol=1e-12)
@@ -50,9 +59,7 @@ def test_seeds_are_averaged_at_equal_times_and_not_in_equal_rounds():
 
 def test_runs_of_very_different_lengths_are_not_drawn_over_rounds():
     panels = [MetricSubplot(name, {}, name) for name in ("test_accuracy", "test_loss")]
-    arranged = add_time_and_update_count_plots(
-        panels, build_budget_curves("test_accuracy", [*RUNS], read), read, [*RUNS]
-    )
+    arranged = add_time_and_update_count_plots(panels, "test_accuracy", collect())
     assert [(panel.metric, panel.x_axis) for panel in arranged] == [
         ("test_accuracy", "virtual_s"),
         ("test_accuracy", "client_updates"),
@@ -61,9 +68,7 @@ def test_runs_of_very_different_lengths_are_not_drawn_over_rounds():
 
 
 def test_run_without_simulated_time_has_no_budgets():
-    assert (
-        build_budget_curves("test_accuracy", [*RUNS], lambda m, label: {} if m == "virtual_s" else read(m, label)) == []
-    )
+    assert build_budget_curves("test_accuracy", collect(without="virtual_s")) == []
 
 
 def test_the_distribution_of_staleness_follows_from_percentiles():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Container, Iterable, Sequence
 
 from fedsim.analysis.views.cells import CellText
 from fedsim.analysis.views.table import Table
@@ -18,12 +19,17 @@ def escape_markdown(text: str) -> str:
     return re.sub(r"[\\`*_{}\[\]<>#|~$]|&(?=#?\w+;)", r"\\\g<0>", " ".join(text.split()))
 
 
+def join_cells(header: Sequence[str], rows: Iterable[Sequence[str]], numbers: Container[int] | None = None) -> str:
+    """Return a table of cells that are Markdown already. By default, all columns but the first hold `numbers`."""
+    rule = ["---:" if (k if numbers is None else k in numbers) else "---" for k in range(len(header))]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, rule, *rows))
+
+
 def render_markdown(table: Table) -> str:
     """Return a table, followed by its caption."""
     header, *body = ([_format_cell(cell) for cell in row] for row in (table.flat_header, *table.rows))
-    rule = ["---:" if table.is_numeric(k) else "---" for k in range(len(header))]
-    lines = [f"| {' | '.join(cells)} |" for cells in (header, rule, *body)]
-    text = "\n".join([*lines, "", escape_markdown(" ".join([table.title, *table.notes])), ""])
+    lines = join_cells(header, body, [*filter(table.is_numeric, range(len(header)))])
+    text = f"{lines}\n\n{escape_markdown(' '.join([table.title, *table.notes]))}\n"
     return text if table.appendix is None else f"{text}\n{render_markdown(table.appendix)}"
 
 

@@ -138,3 +138,9 @@ def compute_confidence_band(
     has_band = (count > 1) & (kind != "none")
     low, high = (np.where(has_band, end, np.nan) for end in (low, high))
     return ConfidenceBand(middles, mean, low, high, count.astype(np.int64), kind)
+
+
+def compute_band_at(x: Vector, seeds: Iterable[Vector], kind: str) -> ConfidenceBand:
+    """Return the mean curve and its band, given each seed's values at the same positions `x`."""
+    band = compute_confidence_band([(np.arange(len(x)), values) for values in seeds], kind=kind)
+    return replace(band, rounds=x[band.rounds.astype(np.int64)])

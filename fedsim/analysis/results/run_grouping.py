@@ -155,25 +155,13 @@ def find_common_scenario_name(names: Iterable[str]) -> str:
 
 def find_distinguishing_settings(runs: Sequence[RunRow]) -> dict[str, str]:
     """Return by run id the settings, except strategy and seed, that set a run apart from others of its name."""
-    named: dict[str, dict[str, dict[str, str]]] = {}
-    count = Counter(description.name for description in runs)
-    for description in runs:
-        if count[description.name] == 1:  # The name is unique, so the scenario need not be parsed.
-            named[description.name] = {description.run: {}}
-            continue
-        settings = {
-            key: value
-            for key, value in _select_settings_to_compare(description.scenario).items()
-            if key != "strategy.name"
-        }
-        named.setdefault(description.name, {})[description.run] = settings
-    return {run: text for members in named.values() for run, text in _describe_differing_settings(members).items()}
-
-
-def _describe_differing_settings(members: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
-    known = [settings for settings in members.values() if settings]  # Ignore empty or invalid scenarios.
-    differing = _list_differing(known)
-    return {run: _join_settings(settings, differing) for run, settings in members.items()}
+    texts = {run.run: "" for run in runs}
+    # The scenario of a run with a unique name need not be parsed.
+    for name in (name for name, count in Counter(run.name for run in runs).items() if count > 1):
+        settings = {run.run: _select_settings_to_compare(run.scenario) for run in runs if run.name == name}
+        differing = [key for key in _list_differing([*filter(None, settings.values())]) if key != "strategy.name"]
+        texts |= {run: _join_settings(own, differing) for run, own in settings.items()}
+    return texts
 
 
 def _list_differing(settings: Sequence[Mapping[str, str]]) -> list[str]:

@@ -26,23 +26,11 @@ BUDGET_METRICS = (get_metric_for_axis(TIME_AXIS), get_metric_for_axis(UPDATES_AX
 """The stored metrics from which simulated time and the number of client updates are computed."""
 
 
-def convert_metric_to_x_coordinates(metric: str, series: MetricSeries) -> MetricSeries:
-    """Return the x coordinates for plotting against a recorded metric, such as time or bytes sent, instead of rounds.
-
-    Per-round amounts, such as bytes, become running totals.
-    """
-    (rounds, values), definition = series, get_metric_or_placeholder(metric)
-    if definition.is_summable_over_rounds or metric == UPDATES_AXIS:
-        values = np.cumsum(np.nan_to_num(values))
-    if rounds[0] > 0 and (definition.unit in ("bytes", "s") or metric == UPDATES_AXIS):
-        rounds, values = np.concatenate([[0], rounds]), np.concatenate([[0.0], values])
-    return rounds, values
-
-
 def measure_spending(runs: RunSet, run: RecordedRun, axes: Sequence[str], rounds: Rounds | Vector) -> Vector | None:
     """Return the sum of what a run had spent on these axes by each round, or None if it reports none of them.
 
     The axis `bytes` stands for all traffic: between clients in gossip, and otherwise in both directions.
+    Amounts per round, such as bytes, become running totals.
     """
     if "round" in axes:
         return rounds.astype(np.float64)
@@ -50,8 +38,15 @@ def measure_spending(runs: RunSet, run: RecordedRun, axes: Sequence[str], rounds
         exchanged = measure_spending(runs, run, ["bytes_exchanged"], rounds)
         return measure_spending(runs, run, [BYTES_UP, "bytes_down"], rounds) if exchanged is None else exchanged
     stored = runs.read_curves(map(get_metric_for_axis, axes))
-    curves = {axis: stored.get((run.row.run, get_metric_for_axis(axis))) for axis in axes}
-    totals = [np.interp(rounds, *convert_metric_to_x_coordinates(axis, c)) for axis, c in curves.items() if c]
+    totals = []
+    for axis in axes:
+        if curve := stored.get((run.row.run, get_metric_for_axis(axis))):
+            (at, spent), metric = curve, get_metric_or_placeholder(axis)
+            if metric.is_summable_over_rounds or axis == UPDATES_AXIS:
+                spent = np.cumsum(np.nan_to_num(spent))
+            if at[0] > 0 and (metric.unit in ("bytes", "s") or axis == UPDATES_AXIS):
+                at, spent = np.insert(at, 0, 0), np.insert(spent, 0, 0)
+            totals.append(np.interp(rounds, at, spent))
     return np.sum(totals, axis=0) if totals else None
 
 

@@ -12,19 +12,10 @@ from math import nan
 
 import numpy as np
 
-from fedsim.analysis.results.confidence_bands import ConfidenceBand, Vector, compute_confidence_band
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, Vector, compute_band_at
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.paired_statistics import Paired
-from fedsim.analysis.results.x_axis import (
-    BYTES_UP,
-    TIME_AXIS,
-    TRAFFIC_METRICS,
-    UPDATES_AXIS,
-    MetricSeries,
-    convert_metric_to_x_coordinates,
-    get_metric_for_axis,
-    locate_rounds,
-)
+from fedsim.analysis.results.x_axis import BYTES_UP, TIME_AXIS, TRAFFIC_METRICS, UPDATES_AXIS, locate_rounds
 from fedsim.analysis.views.chart import Chart, MetricSubplot
 from fedsim.analysis.views.table import Table, build_paired_table
 from fedsim.metrics.registry import (
@@ -40,7 +31,6 @@ MAX_ROUNDS_RATIO = 2
 """If the runs' numbers of rounds differ by more than this factor, the x axis shows simulated time instead of rounds."""
 SIMILAR_BYTES_RATIO = 1.01
 """If total bytes differ by at most this factor, a plot against bytes would only repeat the plot against rounds."""
-SeriesReader = Callable[[str, str], Mapping[int, MetricSeries]]
 AXIS_LABELS = {TIME_AXIS: "simulated seconds", UPDATES_AXIS: "client updates"}
 
 
@@ -60,13 +50,9 @@ class TrainingBudgetCurves:
     runs: Mapping[str, Mapping[int, tuple[Vector, Vector]]]
 
     @property
-    def _budgets_spent_by_runs(self) -> list[float]:
-        return [float(spent[-1]) for seeds in self.runs.values() for spent, _ in seeds.values()]
-
-    @property
     def max_budget_reached_by_all_runs(self) -> float:
         """The largest simulated time, or number of client updates, that all runs have reached."""
-        return min(self._budgets_spent_by_runs)
+        return min(float(spent[-1]) for seeds in self.runs.values() for spent, _ in seeds.values())
 
     def build_mean_curves_plot(self, target: float | None = None, band: str = "ci") -> MetricSubplot:
         """Return a plot of each strategy's mean curve over seeds. A curve ends where its shortest run ends."""
@@ -79,12 +65,8 @@ class TrainingBudgetCurves:
 
     def _average_over_seeds(self, runs: list[tuple[Vector, Vector]], kind: str) -> ConfidenceBand:
         x_values = np.linspace(max(spent[0] for spent, _ in runs), min(spent[-1] for spent, _ in runs), CURVE_POINTS)
-        band = compute_confidence_band(
-            [(np.arange(CURVE_POINTS), np.interp(x_values, spent, values)) for spent, values in runs], kind=kind
-        )
-        return replace(band, rounds=x_values[band.rounds.astype(np.int64)]).clip_to_range(
-            *get_metric_bounds(self.metric)
-        )
+        band = compute_band_at(x_values, [np.interp(x_values, *run) for run in runs], kind)
+        return band.clip_to_range(*get_metric_bounds(self.metric))
 
     def tabulate_at_equal_budget(self, baseline: str) -> Table:
         """Return a table of each strategy's metric at equal simulated time, or after equally many client updates."""
@@ -113,63 +95,40 @@ class TrainingBudgetCurves:
         return build_paired_table(title, Paired(values, baseline), {}, shown, seeds=len(seeds))
 
 
-def build_budget_curves(metric: str, labels: list[str], read: SeriesReader) -> list[TrainingBudgetCurves]:
-    """Return a metric's curves over simulated time and over client updates.
-
-    Parameters
-    ----------
-    metric : the metric on the y axis.
-    labels : the names of the compared strategies or groups of runs.
-    read : returns the (rounds, values) of a metric and a label, by seed.
-
-    Returns
-    -------
-    One entry per x axis. The list is empty unless every run simulates time.
-    """
+def build_budget_curves(metric: str, results: Results) -> list[TrainingBudgetCurves]:
+    """Return a metric's curves over simulated time and over client updates, if every run simulates time."""
     curves = []
     for axis in (TIME_AXIS, UPDATES_AXIS):
-        runs: dict[str, dict[int, tuple[Vector, Vector]]] = {}
-        for label in labels:
-            measured, spent = read(metric, label), read(get_metric_for_axis(axis), label)
-            if not measured.keys() <= spent.keys():
-                return []
-            runs[label] = {
-                seed: (np.interp(rounds, *convert_metric_to_x_coordinates(axis, spent[seed])), values)
-                for seed, (rounds, values) in measured.items()
-            }
+        runs: dict[str, dict[int, tuple[Vector, Vector]]] = {label: {} for label in results.groups}
+        for label, seeds in runs.items():
+            for seed, (rounds, values) in results.read_budget_curves(metric, label).items():
+                seeds[seed] = locate_rounds(results.runs, [results.drawn[label][seed]], [axis], rounds), values
+                if np.isnan(seeds[seed][0]).all():
+                    return []
         if any(runs.values()):
             curves.append(TrainingBudgetCurves(metric, axis, runs))
     return curves
 
 
-def add_time_and_update_count_plots(
-    panels: list[Chart],
-    budgets: list[TrainingBudgetCurves],
-    read: SeriesReader,
-    labels: list[str],
-    band: str = "ci",
-) -> list[Chart]:
+def add_time_and_update_count_plots(panels: list[Chart], main: str, results: Results, band: str = "ci") -> list[Chart]:
     """Extend a figure of metrics by round with plots against simulated time and the number of client updates.
 
     Strategies may run for very different numbers of rounds, as with different FedBuff buffer sizes. Rounds are then a
     poor x axis. In that case, the new plots come first, and the existing plots switch to simulated time.
     """
-    if not budgets:
+    if not (budgets := build_budget_curves(main, results)):
         return panels
-    main = budgets[0].metric
     target = next((panel.target for panel in panels if isinstance(panel, MetricSubplot) and panel.metric == main), None)
     added: list[Chart] = [curves.build_mean_curves_plot(target, band) for curves in budgets]
-    lengths = [rounds[-1] for label in labels for rounds, _ in read(main, label).values()]
+    lengths = [rounds[-1] for label in results.groups for rounds, _ in results.read_budget_curves(main, label).values()]
     if max(lengths) <= MAX_ROUNDS_RATIO * min(lengths):
         return panels + added
     for panel in panels:
         if not isinstance(panel, MetricSubplot) or panel.x_axis != "round":
             added.append(panel)
         elif panel.metric != main:
-            added += [
-                curves.build_mean_curves_plot(panel.target, band)
-                for curves in build_budget_curves(panel.metric, labels, read)[:1]
-            ]
+            over_time = build_budget_curves(panel.metric, results)[:1]
+            added += [curves.build_mean_curves_plot(panel.target, band) for curves in over_time]
     return added
 
 
@@ -191,7 +150,7 @@ def list_budget_tables(results: Results, metric: str, target: float | None = Non
     """Yield the metric after equal time and equally many updates, and the time and updates needed for a target."""
     names = results.titles
     baseline = names[results.baseline or next(iter(names))]
-    for curves in build_budget_curves(metric, [*names], results.read_budget_curves):
+    for curves in build_budget_curves(metric, results):
         named = replace(curves, runs={names[label]: runs for label, runs in curves.runs.items()})
         yield named.tabulate_at_equal_budget(baseline)
         if target is not None:

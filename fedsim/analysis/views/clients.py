@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.results.confidence_bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, Rounds, Vector, compute_band_at
 from fedsim.analysis.results.facts import format_mean
 from fedsim.analysis.results.grouped import Results, Summaries
 from fedsim.analysis.results.vectors import read_client_scores
@@ -206,8 +206,7 @@ def _average_curves_over_seeds(points: Sequence[CurvePoints], band: str) -> Conf
     x, y = np.full((2, len(points), len(keys)), np.nan)
     for seed, (key, x_values, y_values) in enumerate(points):
         x[seed, keys.searchsorted(key)], y[seed, keys.searchsorted(key)] = x_values, y_values
-    curve = compute_confidence_band([(keys, row) for row in y], kind=band)
-    return replace(curve, rounds=np.nanmean(x, axis=0)[keys.searchsorted(curve.rounds)])
+    return compute_band_at(np.nanmean(x, axis=0), y, band)
 
 
 def build_client_score_plot_data(store: Store, run: str) -> dict[str, object]:

@@ -12,12 +12,7 @@ from fedsim.analysis.results.digits import format_number
 from fedsim.analysis.results.facts import ANSWER_COLUMNS, GENERAL, list_caveats, list_chart_caveats
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, Paired, compute_median_rounds_to_target
-from fedsim.analysis.views.budgets import (
-    TrainingBudgetCurves,
-    add_time_and_update_count_plots,
-    list_budget_tables,
-    plot_against_bytes_sent,
-)
+from fedsim.analysis.views.budgets import add_time_and_update_count_plots, list_budget_tables, plot_against_bytes_sent
 from fedsim.analysis.views.cells import CellText, format_difference_with_interval, format_interval
 from fedsim.analysis.views.chart import Chart, ForestPlot, MetricSubplot
 from fedsim.analysis.views.clients import build_client_panels, build_client_tables
@@ -240,7 +235,7 @@ def _format_rounds_to_target(comparison: ComparisonStatistics) -> Iterator[CellT
         yield median if comparison._is_target_measured(label) else CellText(note=NOT_MEASURED)
 
 
-def build_comparison_panels(comparison: ComparisonStatistics, budgets: list[TrainingBudgetCurves]) -> list[Chart]:
+def build_comparison_panels(comparison: ComparisonStatistics) -> list[Chart]:
     """Return the charts by label: accuracy, loss, paired differences, variance and client scores."""
     results, labels, target = comparison._results, comparison.labels, comparison.target
     measures = {m.name: m for m in comparison.measures if any(results.is_measured(m.metric, label) for label in labels)}
@@ -259,7 +254,7 @@ def build_comparison_panels(comparison: ComparisonStatistics, budgets: list[Trai
     if main is not None:
         plots += filter(None, [plot_against_bytes_sent(plots[0], results)])
     paired = None if main is None else comparison._pair(partial(comparison.values, main))
-    return arrange_panels(results, plots, paired, budgets, band)
+    return arrange_panels(results, plots, paired, comparison._budget_metric, band)
 
 
 def plot_metric(results: Results, metric: str, curves: Mapping[str, ConfidenceBand]) -> MetricSubplot:
@@ -270,17 +265,13 @@ def plot_metric(results: Results, metric: str, curves: Mapping[str, ConfidenceBa
 
 
 def arrange_panels(
-    results: Results,
-    plots: Sequence[MetricSubplot],
-    paired: Paired | None,
-    budgets: list[TrainingBudgetCurves],
-    band: str,
+    results: Results, plots: Sequence[MetricSubplot], paired: Paired | None, budget_metric: str, band: str
 ) -> list[Chart]:
     """Extend curves with the `paired` differences of the first, and with the plots against time and the clients."""
     panels: list[Chart] = [*plots]
     if plots and paired and (rows := {label: row for label, row in paired.differences.items() if row.count}):
         panels.insert(2, ForestPlot(f"{plots[0].title}: paired difference to {paired.baseline}", rows))
-    panels = add_time_and_update_count_plots(panels, budgets, results.read_budget_curves, [*results.groups], band)
+    panels = add_time_and_update_count_plots(panels, budget_metric, results, band)
     return [*panels, *build_client_panels(results, band)]
 
 

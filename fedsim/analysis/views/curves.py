@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.results.confidence_bands import ConfidenceBand, choose_band, compute_confidence_band
+from fedsim.analysis.results.confidence_bands import ConfidenceBand, choose_band, compute_band_at
 from fedsim.analysis.results.facts import list_chart_caveats
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.measures import Measure
@@ -236,8 +236,7 @@ class MetricCurvesFigure:
         for index, value in enumerate(ticks.values()):
             for seed, run in by_x[value].drawn.get(label, {}).items() if value in by_x else ():
                 by_seed[seed][index] = measure.read(run).value
-        band = compute_confidence_band([(np.arange(len(ticks)), row) for row in by_seed.values()], kind=self.band)
-        return replace(band, rounds=np.array([*ticks])[band.rounds.astype(int)])
+        return compute_band_at(np.array([*ticks]), by_seed.values(), self.band)
 
 
 def _to_percent(subplot: MetricSubplot) -> MetricSubplot:

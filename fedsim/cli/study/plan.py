@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fedsim.cli.options import ScenarioArgument, SetOption
+from fedsim.cli.options import ScenarioArgument, SetOption, print_table
 
 if TYPE_CHECKING:
     from fedsim.scenario import Scenario
@@ -29,6 +29,7 @@ def plan(
     --------
     fedsim plan mine.yaml --set data.clients=500
     """
+    from fedsim.cli.scenario.values import format_values
     from fedsim.scenario import load
     from fedsim.scenario.lost_values import warn_of_lost_values
 
@@ -38,22 +39,12 @@ def plan(
     from fedsim.study.resource_estimates import estimate_run_resources
 
     estimate = estimate_run_resources(loaded, probe_rounds=probe_rounds)
-    sections = (
-        _format_scenario_settings,
-        _describe_cohort_sizes,
-        _describe_privacy,
-        _format_memory_and_disk_needs,
-        _describe_time_estimate,
-    )
-    typer.echo("\n\n".join("\n".join(lines) for describe in sections if (lines := describe(estimate))))
+    typer.echo("\n".join(["values", *format_values(estimate.scenario), "", *_describe_cohort_sizes(estimate)]))
+    _print_privacy(estimate)
+    _print_memory_and_disk_needs(estimate)
+    typer.echo("\n".join(["", *_describe_time_estimate(estimate)]))
     estimate.check_memory_and_disk_suffice()
     _print_studies(loaded, probe_rounds)
-
-
-def _format_scenario_settings(estimate: RunResourceEstimate) -> list[str]:
-    from fedsim.cli.scenario.values import format_values
-
-    return ["values", *format_values(estimate.scenario)]
 
 
 def _print_studies(scenario: Scenario, probe_rounds: int) -> None:
@@ -92,31 +83,24 @@ def _describe_cohort_sizes(estimate: RunResourceEstimate) -> list[str]:
     ]
 
 
-def _describe_privacy(estimate: RunResourceEstimate) -> list[str]:
+def _print_privacy(estimate: RunResourceEstimate) -> None:
     from fedsim.privacy.description import describe_epsilon_by_probability, describe_guarantee
 
-    privacy = estimate.privacy
-    if privacy is None:
-        return []
-    rows = describe_guarantee(privacy) | describe_epsilon_by_probability(privacy)
-    width = max(map(len, rows))
-    title = f"largest {privacy['epsilon']:.6g}, mean {privacy['epsilon_mean']:.6g} after the last round"
-    return [f"epsilon {title}", *(f"  {name:<{width}}  {text}" for name, text in rows.items())]
+    if (privacy := estimate.privacy) is not None:
+        rows = describe_guarantee(privacy) | describe_epsilon_by_probability(privacy)
+        title = f"\nepsilon largest {privacy['epsilon']:.6g}, mean {privacy['epsilon_mean']:.6g} after the last round"
+        print_table(title, ("", ""), rows.items(), prose=1)
 
 
-def _format_memory_and_disk_needs(estimate: RunResourceEstimate) -> list[str]:
+def _print_memory_and_disk_needs(estimate: RunResourceEstimate) -> None:
     from fedsim.engine.run.memory_capacity import format_bytes
 
-    rows = [(need.name, format_bytes(need.nbytes), need.resource, need.note) for need in estimate.requirements]
-    width = max(len(row[0]) for row in rows)
-    lines = [f"memory  ({estimate.num_parameters:,} parameters; in addition to what this process already uses)"]
-    lines += [f"  {name:<{width}}  {size:>10}  {resource:<12}  {note}" for name, size, resource, note in rows]
+    rows = [(need.name, format_bytes(need.nbytes), str(need.resource), need.note) for need in estimate.requirements]
     for resource, free in estimate.free_bytes.items():
-        lines.append(
-            f"  {'total ' + resource:<{width}}  {format_bytes(estimate.get_required_bytes(resource)):>10}"
-            f"  of {format_bytes(free)} free"
-        )
-    return lines
+        total = format_bytes(estimate.get_required_bytes(resource))
+        rows.append((f"total {resource}", total, "", f"of {format_bytes(free)} free"))
+    title = f"\nmemory  ({estimate.num_parameters:,} parameters; in addition to what this process already uses)"
+    print_table(title, ("", "", "", ""), rows, prose=2)
 
 
 def _describe_time_estimate(estimate: RunResourceEstimate) -> list[str]:
