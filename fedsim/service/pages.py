@@ -36,7 +36,7 @@ def build_run_page(store: Store, run: str, drawing: Drawing, metrics: Sequence[s
         chart = dashboard_run.chart_quantity(runs, key, quantities[key], method.style, drawing)
         charts.append(render_chart(chart, drawing.points) | {"metrics": quantities[key]})
     has_estimate = any(map(is_estimate, shown.values()))
-    recorded = {"round", *runs.metrics}
+    recorded = {"round", *runs.metrics, *["bytes"] * runs.has_metric("bytes_up")}
     name = runs.runs[0].row.name
     return {
         "title": f"{name.partition(': ')[0]}: {method.name}" if runs.runs[0].entry else name,

@@ -1,7 +1,9 @@
 """Caveats reach every table, and name the methods and settings that they concern."""
 
+from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from fedsim.analysis.comparison import Comparison
@@ -11,8 +13,10 @@ from fedsim.analysis.render.markdown import render_markdown
 from fedsim.analysis.render.text import render_text
 from fedsim.analysis.results.compared import ComparedRun
 from fedsim.analysis.results.facts import list_caveats
+from fedsim.analysis.results.x_axis import locate_rounds
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.comparison import build_answer, build_paper_table
+from fedsim.analysis.views.dashboard import AXES
 
 GOOD, COLLAPSED = (0.9, 0.88, 0.86), (0.9, 0.2, 0.86)
 
@@ -52,3 +56,19 @@ def test_an_unreliable_variance_is_marked_and_not_ranked(section, is_ranked):
 def test_a_spectral_gap_of_zero_is_explained():
     (note,) = list_caveats({"": compare("spectral_gap", a=GOOD, b=(0.5, 1e-16, 0.5))._results}, "spectral_gap")
     assert note.startswith("B: ")
+
+
+def test_the_answer_counts_the_runs_that_a_mean_leaves_out():
+    whole = compare(a=GOOD, b=GOOD)
+    *kept, last = whole.entries
+    failed = replace(last, outcome=replace(last.outcome, status="failed", exit_code=1))
+    (note,) = {*build_answer(replace(whole, entries=(*kept, failed))).notes} - {*build_answer(whole).notes}
+    assert note.startswith("B:")
+    assert "1 failed" in note
+
+
+def test_the_dashboard_counts_the_bytes_between_peers_once():
+    runs = compare(a=GOOD)._results.runs
+    run, rounds = runs.runs[0], np.array([1])
+    runs.add_curves({(run.row.run, f"bytes_{way}"): (rounds, np.array([8.0])) for way in ("up", "down", "exchanged")})
+    assert locate_rounds(runs, [run], AXES["bytes"][1], rounds).tolist() == [8]

@@ -71,7 +71,9 @@ def _write_table(table: Table) -> Iterator[str]:
             yield r"\midrule"
         elif stub > 1 and row[0] != previous[0]:
             yield r"\addlinespace"
-        names = ["" if row[: k + 1] == previous[: k + 1] else escape_latex(str(row[k])) for k in range(stub)]
+        names = [
+            "" if k + 1 < stub and row[: k + 1] == previous[: k + 1] else escape_latex(str(row[k])) for k in range(stub)
+        ]
         if len(row) < count:
             names = [rf"\multicolumn{{{count}}}{{@{{}}l}}{{\emph{{{names[0]}}}}}"]
         yield _join([*names, *map(_format_cell, row[stub:], marks)])

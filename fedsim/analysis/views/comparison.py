@@ -60,6 +60,9 @@ def build_answer(comparison: ComparisonStatistics) -> Table:
     if (target := comparison.requested_target) is not None:
         columns = {f"rounds to {target.value:.10g}": [*map(str, _format_rounds_to_target(comparison))]} | columns
     notes = list_caveats({"": results}, main.metric, SAMPLING_VARIANCE, GENERAL)
+    for label, name in results.titles.items():
+        if excluded := results.describe_excluded(label):
+            notes = (*notes, f"{name}: of its runs, {excluded}; the mean leaves them out.")
     if any(columns["variance"]):
         notes = (
             f"Variance: {results.get_title(SAMPLING_VARIANCE)}, {results.describe_mean(SAMPLING_VARIANCE)}.",

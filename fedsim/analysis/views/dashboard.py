@@ -26,7 +26,7 @@ AXES = {
     "round": ("round", ("round",)),
     "virtual": (get_display_name(TIME_AXIS), (TIME_AXIS,)),
     "updates": (get_display_name(UPDATES_AXIS), (UPDATES_AXIS,)),
-    "bytes": ("bytes exchanged", ("bytes_down", "bytes_up", "bytes_exchanged")),
+    "bytes": ("bytes exchanged", ("bytes",)),
     "up": (get_display_name("bytes_up"), ("bytes_up",)),
     "wall": ("training time (s)", ("round_s",)),
 }
