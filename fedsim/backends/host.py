@@ -36,6 +36,7 @@ from fedsim.core import ClientData, ClientHooks, LocalTrainingConfig, PersonalMe
 from fedsim.core.aggregation_requests import BUFFERS, DELTA, Vector
 from fedsim.core.client_hooks import STEP_METHODS, overrides
 from fedsim.pipeline.hook_list import HookList
+from fedsim.system.remote_checkpoint_folder import try_writing
 from fedsim.task import LearningTask
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
@@ -256,6 +257,10 @@ class Host:
     def evaluate(self, job: EvaluationJob, chunks: range) -> EvaluationChunkResults:
         """Run a part of an evaluation, such as some test batches."""
         return self._evaluator().evaluate_chunks_on_worker(job, chunks)
+
+    def try_writing(self, folder: str) -> str:
+        """Return why this host cannot write to a folder, or "" if it can."""
+        return try_writing(None, folder)
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on each node that has `arguments`, and return the results by node."""

@@ -488,9 +488,8 @@ class WorkerPoolGrid(NodeGrid):
         if self.device == "cpu":
             return "cpu"
         calls = {host: self.hosts.call(host, "get_gpu_name") for host in self.list_hosts()}
-        return ", ".join(
-            sorted({self.hosts.wait_for_result_copy(call, host, "name its GPU") for host, call in calls.items()})
-        )
+        names = self._wait_for_calls(calls, "name its GPU", lambda _: ("get_gpu_name",))
+        return ", ".join(sorted({*names.values()}))
 
     def close(self) -> None:
         """Stop all worker processes."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import TypeVar
 
@@ -46,7 +46,10 @@ def map_on_idle_cores(function: Callable[[slice], T], blocks: Sequence[slice], v
             for position in remaining:
                 results[position] = function(blocks[position])
 
-    futures = [helpers.submit(run) for _ in range(threads - 1)]
+    futures: list[Future[None]] = []
+    # Once the main thread has ended, an executor takes no more work.
+    with suppress(RuntimeError):
+        futures.extend(helpers.submit(run) for _ in range(threads - 1))
     try:
         run()
     finally:

@@ -16,6 +16,7 @@ from hashlib import file_digest
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from uuid import uuid4
 
 from fedsim.core import DiskError, ScenarioError
 
@@ -184,9 +185,9 @@ def hash_files(folder: Path) -> Digests:
 
 
 def try_writing(node: Any, folder: str) -> str:
-    """Create a node's test file in a folder. If that fails, return this machine's name and the cause."""
+    """Create a test file in a folder. If that fails, return this machine's name and the cause."""
     try:
-        Path(folder, f"node-{node.index}.test").touch()
+        Path(folder, f"{uuid4().hex}.test").touch()
     except OSError as error:
         return _describe_failed_access(Path(folder), error)
     return ""

@@ -58,6 +58,13 @@ from fedsim.backends.ray import cluster, session
 with session.open_ray_session(sys.argv[1], 1):
     print([cluster.find_gpus(resources, 240, lambda *_, **__: None) for resources in ({"absent": 1}, {})])
 """
+OPEN_STUDY = """
+import sys
+from fedsim.scenario import RayEngine
+from fedsim.study.cluster.pool import open_pool
+with open_pool(RayEngine(address=sys.argv[1], device="auto"), print) as pool:
+    print(pool.device, pool.wait_for_capacity(1))
+"""
 
 
 def logs(head: Machine) -> str:
@@ -133,10 +140,13 @@ def test_autoscaled_run_matches_the_serial_engine(version: int, tmp_path: Path) 
 
 
 @pytest.mark.full
-def test_device_auto_finds_gpu_workers_that_are_scaled_to_zero() -> None:
+@pytest.mark.parametrize(
+    ("code", "found"), [(FIND_GPUS, "[False, True]"), (OPEN_STUDY, "cuda 1")], ids=["run", "study"]
+)
+def test_device_auto_finds_gpu_workers_that_are_scaled_to_zero(code: str, found: str) -> None:
     with autoscaling_head(2, max_workers=1, gpus=1) as head:
-        output, _ = head.start(sys.executable, "-c", FIND_GPUS, ADDRESS).communicate()
-        assert output.splitlines()[-1:] == ["[False, True]"], logs(head)
+        output, _ = head.start(sys.executable, "-c", code, ADDRESS).communicate()
+        assert output.splitlines()[-1:] == [found], logs(head)
 
 
 @pytest.mark.full

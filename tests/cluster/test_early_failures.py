@@ -89,3 +89,14 @@ def test_a_wrong_ray_token_is_named(head_with_token, tmp_path, change, cause):
     assert process.returncode == 5, errors
     assert all(word in errors.splitlines()[-1] for word in (cause, "RAY_AUTH_TOKEN"))
     assert "outdated" not in errors
+
+
+@pytest.mark.full
+def test_a_host_without_nodes_needs_the_folder_too(lab, tmp_path):
+    lab.join(lab.add_spare(), resources={"one": 100}, setup=f"mount -t tmpfs none {tmp_path}")
+    engine = {"kind": "ray", "address": lab.address, "hosts": 3, "nodes": 1, "resources": {"one": 1}}
+    done = lab.fedsim(
+        "run", write_scenario(tmp_path, lab.address, SAVES | {"engine": engine}), "--out", tmp_path / "run"
+    )
+    assert done.returncode == 2, done.stderr
+    assert done.stderr.splitlines()[-1].startswith("checkpoint.path")

@@ -209,3 +209,34 @@ def test_a_slow_start_is_blamed_on_its_machine(lab):
     assert lab.net.machines["one"].address in message
     assert "engine.capacity_timeout_s" in message
     assert "engine.hosts" not in message
+
+
+def lose_hosts_before_round_1(lab, folder, deaths):
+    """Kill host 1 so many times while it starts, and host 0 just after it has started."""
+    import ray
+
+    from fedsim.backends.ray.hosts import RayActorPool
+
+    has_started, victims = RayActorPool.has_started, {0: 1, 1: deaths}
+
+    def kill_some(pool, host, wait_s=0.0):
+        for victim in victims if host == 1 else ():
+            if victims[victim]:
+                victims[victim] -= 1
+                ray.kill(pool.actors[victim])
+                pool._startups[1] = pool.actors[1].report_startup.remote()
+        return has_started(pool, host, 60.0)
+
+    RayActorPool.has_started = kill_some
+    with lab.connect() as session:
+        wait_until(lambda: count_free("CPU") == 4)
+        return {notice["kind"] for notice in notices(run(lab, session, FEDVARP, folder, resources={"one": 1}))}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("deaths", [1, 3])
+def test_hosts_that_die_before_round_1_start_again_or_leave(deaths, lab, tmp_path):
+    kinds = lab.call(lose_hosts_before_round_1, lab, tmp_path, deaths)
+    assert_equals_serial(FEDVARP, tmp_path)
+    assert "host-lost" in kinds
+    assert ("host-left" in kinds) == (deaths == 3)

@@ -17,8 +17,10 @@ import numpy as np
 import pytest
 
 import fedsim
+from fedsim.core.errors import DiskError
 from fedsim.engine.run.checksums import find_damaged_files
 from fedsim.metrics.summary import read_summary
+from fedsim.scenario import RayEngine
 from fedsim.study.cluster import dispatch, pool
 from fedsim.study.sweep import sweep
 from fedsim.study.verify import verify
@@ -279,3 +281,25 @@ def run_on_private_data(lab, marks):
 @pytest.mark.full
 def test_a_folder_is_sent_and_the_driver_loads_what_no_worker_can(lab, tmp_path):
     assert lab.call(run_on_private_data, lab, tmp_path) == ["serial", "ray"]
+
+
+def lose_and_refuse_workers(lab):
+    with pool.open_pool(RayEngine(address=lab.address), print) as workers:
+
+        def settle(count):
+            wait_until(lambda: workers.resize(4) or len(workers.list_idle()) == len(workers.workers) == count)
+            return workers.list_idle()
+
+        lost = settle(4)[0]
+        workers.remove_lost(lost)
+        assert lost.machine.id not in {worker.machine.id for worker in workers.list_idle()}
+        workers.refuse(lost.machine, DiskError("full"))
+        remaining = settle(2)
+        assert lost.machine.id not in {worker.machine.id for worker in remaining}
+        with pytest.raises(DiskError):
+            workers.refuse(remaining[0].machine, DiskError("full"))
+
+
+@pytest.mark.full
+def test_runs_avoid_a_machine_that_lost_a_worker_or_cannot_train(lab):
+    lab.call(lose_and_refuse_workers, lab)

@@ -52,12 +52,11 @@ def requesting_resources(bundles: Sequence[Mapping[str, float]]) -> Iterator[lis
 
 def read_autoscaler_status() -> AutoscalerStatus | None:
     """Return the autoscaler's latest status, or None if no autoscaler manages the cluster."""
-    from ray._private import ray_constants, worker
-    from ray.core.generated import autoscaler_pb2
-    from ray.exceptions import RayError
-
-    client: Any = worker.global_worker.gcs_client  # type: ignore[attr-defined]
     try:
+        from ray._private import ray_constants, worker
+        from ray.core.generated import autoscaler_pb2
+
+        client: Any = worker.global_worker.gcs_client  # type: ignore[attr-defined]
         version_1 = client.internal_kv_get(ray_constants.DEBUG_AUTOSCALING_STATUS.encode(), None, timeout=TIMEOUT_S)
         if version_1:
             return _read_autoscaler_v1_status(json.loads(version_1))
@@ -65,7 +64,7 @@ def read_autoscaler_status() -> AutoscalerStatus | None:
         return _read_autoscaler_v2_status(
             messages.GetClusterStatusReply.FromString(client.get_cluster_status(TIMEOUT_S))
         )
-    except RayError:
+    except Exception:  # These calls are private, and a changed one may raise anything.
         return None
 
 

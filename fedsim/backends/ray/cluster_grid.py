@@ -25,6 +25,7 @@ from fedsim.backends.ray.grid import RayGrid
 from fedsim.backends.ray.hosts import HostLeftError
 from fedsim.backends.ray.reservations import Reservation, release, reserve_separately
 from fedsim.backends.worker_pool import LostError
+from fedsim.backends.worker_pool_grid import MAX_ATTEMPTS
 from fedsim.core.errors import DiskError, FedsimError, HostLostError
 from fedsim.system.signals import get_stop_signals
 
@@ -52,6 +53,7 @@ class ClusterGrid(RayGrid):
         self._max_hosts = max_hosts
         self._newcomers: list[_Newcomer] = []
         self._refused_machines: set[str] = set()
+        self._failed_starts: Counter[str] = Counter()
         self._draining_hosts: set[int] = set()
         self._changes: Counter[str] = Counter()
         self._resend: Callable[[], None] = lambda: None
@@ -121,12 +123,15 @@ class ClusterGrid(RayGrid):
                 self.hosts.check_object_stores(4 * self._size)
                 self._check_shared_folders(newcomer.host)
                 self._admit(newcomer, newcomer.host)
-        except (HostLeftError, LostError):
+        except HostLeftError:
             self._look_elsewhere(newcomer)
-        except FedsimError as error:
+        except (LostError, FedsimError) as error:
             self.hosts.cluster.check(thoroughly=True)
-            self._refused_machines.add(self.hosts.machine_of[newcomer.host])
-            self.notice(f"the run starts no further host on a machine: {error}", kind="host-refused")
+            machine = self.hosts.machine_of[newcomer.host]
+            self._failed_starts[machine] += 1
+            if not isinstance(error, LostError) or self._failed_starts[machine] >= MAX_ATTEMPTS:
+                self._refused_machines.add(machine)
+                self.notice(f"the run starts no further host on a machine: {error}", kind="host-refused")
             self._look_elsewhere(newcomer)
 
     def _check_shared_folders(self, host: int) -> None:
@@ -142,6 +147,7 @@ class ClusterGrid(RayGrid):
 
     def _admit(self, newcomer: _Newcomer, host: int) -> None:
         self._newcomers.remove(newcomer)
+        self._failed_starts.pop(self.hosts.machine_of[host], None)
         self._hosts_by_class[newcomer.group].append(host)
         self.num_hosts += 1
         if self._is_elastic(newcomer.group):
@@ -307,6 +313,9 @@ class ClusterGrid(RayGrid):
 
     def call_hosts(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         return self._despite_departures(partial(super().call_hosts, method, arguments))
+
+    def get_device_name(self) -> str:
+        return self._despite_departures(super().get_device_name)
 
     def _despite_departures(self, work: Callable[[], T], resend: Callable[[], None] = lambda: None) -> T:
         """Repeat some work on the remaining hosts whenever one without client state leaves."""

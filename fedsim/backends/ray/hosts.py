@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 from uuid import uuid4
 
 import numpy as np
@@ -297,13 +297,18 @@ class RayActorPool:
         self._start_actor(host)
 
     def _wait_for_host_startup(self, host: int) -> None:
-        """Wait until a host has started. If its machine leaves meanwhile, it starts elsewhere or leaves too."""
+        """Wait until a host has started. If it dies or its machine leaves, it starts again or leaves too."""
         began = last_notice = time.monotonic()
+        deaths = 0
         while True:
             try:
                 if self.has_started(host, wait_s=1.0):
                     return
-            except HostLeftError:
+            except (HostLeftError, LostError) as error:
+                deaths += isinstance(error, LostError)
+                if deaths == worker_pool_grid.MAX_ATTEMPTS:
+                    self._give_up(host, ClusterLostError(f"a host cannot start: {error}"))
+                self.notice(f"{error} while it was starting", kind="host-lost", host=f"host-{host}")
                 self._restart(host)
                 began = time.monotonic()
             now = time.monotonic()
@@ -311,10 +316,21 @@ class RayActorPool:
             waiting = f"{self.name(host)} has its resources on {address}, and has been starting for {now - began:.0f} s"
             if now - began > self.capacity_s:
                 cause = "that machine is slow to import PyTorch, or to load the data and the model"
-                raise CapacityError(f"{waiting}; {cause}; raise engine.capacity_timeout_s (now {self.capacity_s:g})")
+                remedy = f"raise engine.capacity_timeout_s (now {self.capacity_s:g})"
+                self._give_up(host, CapacityError(f"{waiting}; {cause}; {remedy}"))
             if now - last_notice > WAIT_NOTICE_S:
                 last_notice = now
                 self.notice(waiting, kind="waiting", host=f"host-{host}")
+
+    def _give_up(self, host: int, error: FedsimError) -> NoReturn:
+        """Let an optional host that cannot start leave if another one has answered, or else end the run."""
+        others = [self._startups[other] for other in self.optional - {host}]
+        if not self.may_leave(host) or not ray.wait(others, timeout=0)[0]:
+            raise error
+        self.notice(str(error), kind="host-refused", host=f"host-{host}")
+        self.stop(host)
+        self.optional.remove(host)
+        raise HostLeftError(str(error))
 
     def has_started(self, host: int, wait_s: float = 0.0) -> bool:
         """Return whether a starting host is ready, and has passed the checks of its machine.
@@ -322,6 +338,7 @@ class RayActorPool:
         Raises
         ------
         HostLeftError : its machine accepts no more work.
+        LostError : its process has died.
         FedsimError : it cannot start there.
         """
         try:
@@ -345,9 +362,9 @@ class RayActorPool:
                 raise CapacityError(f"{self.name(host)} cannot start: {lost}") from error
             if not isinstance(error, ActorUnavailableError):
                 # A likely cause is a machine that joined late and lacks fedsim. This check names it.
-                version_check.check_versions([self.reservations[host].needs])
-                self._check_machine(host)
-                raise ClusterLostError(f"{self.name(host)} cannot start: {lost}") from error
+                if self.machine_of[host] not in self._versions.passed:
+                    version_check.check_versions([self.reservations[host].needs])
+                raise lost from error
             # Ray does not know yet what happened to the host.
             time.sleep(wait_s)
             self._startups[host] = self.actors[host].report_startup.remote()

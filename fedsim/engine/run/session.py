@@ -10,8 +10,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy.typing as npt
 
@@ -106,6 +107,7 @@ if TYPE_CHECKING:
     from fedsim.backends.processes.fork_server import ForkServer
     from fedsim.backends.ray.session import RaySession
 
+T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 SAVE_AFTER_SIGNAL_S = 4.0
@@ -317,7 +319,7 @@ class RunSession:
         """
         with ExitStack() as stack:
             grid = self._open_backend(stack)
-            requested, self.device = self.device, grid.get_device_name()
+            requested, self.device = self.device, _despite_lost_hosts(grid, grid.get_device_name)
             if requested != "cpu":
                 self._check_versions_against_checkpoint(["device"])
             reported = list_reported_metrics(*self.experiment.list_used_features_and_metrics())
@@ -343,8 +345,9 @@ class RunSession:
             )
             custom_metrics = [metric for metric in map(find_metric, reported) if metric.of is not None]
             loop.features = tuple(list_features(loop, custom_metrics, self.callbacks))
-            self._check_storage(grid)
-            self._restore_training_state(loop, self.restored_checkpoint, discard_later=not self.is_new)
+            _despite_lost_hosts(grid, partial(self._check_storage, grid))
+            restore = partial(self._restore_training_state, loop, self.restored_checkpoint)
+            _despite_lost_hosts(grid, partial(restore, discard_later=not self.is_new))
             self.engine_description = grid.describe_backend_and_device()
             stack.callback(lambda: self.engine_description.update(grid.count_placements()))
             log.info("training: %s", self.engine_description.get("training"))
@@ -709,3 +712,13 @@ class RunSession:
             self.recorder.close()
             raise
         return summary, [] if missing == [] else all_rounds
+
+
+def _despite_lost_hosts(grid: NodeGrid, step: Callable[[], T]) -> T:
+    """Repeat a step before the first round if a host is lost. The nodes have no state yet that the step relies on."""
+    for _ in range(MAX_ROLLBACKS):
+        with suppress(HostLostError):
+            return step()
+        grid.replace_lost_hosts()
+        grid.has_lost_state = False
+    return step()

@@ -71,7 +71,11 @@ def _find_sharing_problem(grid: NodeGrid, nodes: Sequence[int], folder: Path) ->
     with reporting_disk_errors(folder):
         trial.mkdir()
     try:
-        replies = grid.call_nodes("try_writing", dict.fromkeys(nodes, (str(trial),))) if nodes else {}
+        if nodes and isinstance(grid, WorkerPoolGrid):
+            # A host without nodes may inherit some.
+            replies = grid.call_hosts("try_writing", dict.fromkeys(range(grid.num_hosts), (str(trial),)))
+        else:
+            replies = grid.call_nodes("try_writing", dict.fromkeys(nodes, (str(trial),))) if nodes else {}
     finally:
         shutil.rmtree(trial, ignore_errors=True)
     machines = ", ".join(sorted(set(replies.values()) - {""}))

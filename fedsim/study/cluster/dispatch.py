@@ -230,14 +230,16 @@ class _Dispatcher:
         jobs = {index: run.job for index, run in task.runs.items()}
         if not isinstance(error, self._ray.exceptions.RayTaskError):
             self._pool.failures.check(thoroughly=True)
-            self._pool.remove([task.worker])
+            self._pool.remove_lost(task.worker)
             self._retry(task, jobs, f"{type(error).__name__}: {' '.join(str(error).split())[-160:]}")
             return
         task.worker.idle_since = time.monotonic()
         cause = error.cause
         if isinstance(cause, FedsimError):
             cause.args = (f"the cluster's machine {task.machine.address}: {cause}",)
-            raise cause from error
+            self._pool.refuse(task.machine, cause)
+            self._waiting.appendleft(_Group(jobs, task.losses))
+            return
         text = f"{type(cause).__name__}: {cause}".partition("\n")[0]
         self._retry(task, {index: job for index, job in jobs.items() if not self._decline(index, job, text)}, text)
 

@@ -22,7 +22,7 @@ from fedsim.backends.gpus import count_hosts_that_fit_gpus
 from fedsim.backends.ray import autoscaler, cluster, private
 from fedsim.backends.ray.session import open_ray_session
 from fedsim.backends.ray.version_check import check_versions
-from fedsim.core import CapacityError, ClusterLostError
+from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.data.sources.source import get_cache_folder
 from fedsim.scenario import RayEngine
 from fedsim.scenario.sections import Device, get_requested_device
@@ -85,12 +85,13 @@ class WorkerPool:
         self.inputs = InputFileUploader(ray.put)
         self.numbers = count()
         self.workers: list[Worker] = []
-        self._actor_class = self.ray.remote(ClusterWorker).options(
+        self._actor_class = self.ray.remote(
             num_cpus=1, num_gpus=self._gpus, resources=dict(engine.resources), scheduling_strategy="SPREAD"
-        )
+        )(ClusterWorker)
         self._has_autoscaler = False
         self._capacity = 0
         self._drained: set[str] = set()
+        self._refused: set[str] = set()
         self._next_poll = 0.0
         self._without_machine_since: float | None = None
         self._notice_due: float | None = None
@@ -115,7 +116,7 @@ class WorkerPool:
         Raises
         ------
         CapacityError : no machine has had a worker's resources for `engine.capacity_timeout_s`.
-        ClusterLostError : the cluster is lost, a machine has other software, or no worker can start.
+        ClusterLostError : the cluster is lost, or no worker can start.
         """
         self._welcome_workers()
         if time.monotonic() >= self._next_poll:
@@ -147,6 +148,25 @@ class WorkerPool:
             self.ray.kill(worker.actor)
             self.workers.remove(worker)
 
+    def remove_lost(self, lost: Worker) -> None:
+        """Forget a lost worker. Its machine's idle workers may be lost too, so they must answer again to get a run."""
+        self.remove([lost])
+        for worker in self.list_idle():
+            if worker.machine and lost.machine and worker.machine.id == lost.machine.id:
+                worker.machine = None
+                worker.started = worker.actor.locate.remote()
+
+    def refuse(self, machine: Machine, error: FedsimError) -> None:
+        """Continue without a machine that cannot train, or raise its error if no other machine has a worker."""
+        if not {worker.machine.id for worker in self.workers if worker.machine} - self._refused - {machine.id}:
+            raise error
+        if machine.id not in self._refused:
+            log.warning("the study continues without a machine: %s", error)
+        self._refused.add(machine.id)
+        for worker in self.workers:
+            if worker.machine and worker.machine.id == machine.id:
+                self.stop(worker)
+
     def close(self) -> None:
         """End all workers, unless the cluster is lost, where the calls would hang."""
         with suppress(ClusterLostError):
@@ -154,9 +174,9 @@ class WorkerPool:
             self.remove(list(self.workers))
 
     def list_preempted_machines(self) -> set[str]:
-        """Return Ray's ids of the machines that were shut down on purpose, or will be."""
+        """Return Ray's ids of the machines that were shut down on purpose, or that the study is leaving."""
         ended = {node["NodeID"] for node in self.ray.nodes() if node.get("DeathReason") in ANNOUNCED_DEATH_REASONS}
-        return ended | self._drained | private.list_draining_machines()
+        return ended | self._drained | self._refused | private.list_draining_machines()
 
     def show_warnings(self, machine: Machine, report: TaskReport) -> None:
         """Log each warning of the workers once, and warn of each further kind of hardware."""
@@ -188,7 +208,8 @@ class WorkerPool:
             report_every_s=REPORT_EVERY_S,
         )
         name = next(self.numbers)
-        actor = self._actor_class.remote(name, settings)
+        selector = {"ray.io/node-id": f"!in({','.join(self._refused)})"} if self._refused else None
+        actor = self._actor_class.options(label_selector=selector).remote(name, settings)
         self.workers.append(Worker(name, actor, actor.locate.remote()))
 
     def _welcome_workers(self) -> None:
@@ -205,16 +226,18 @@ class WorkerPool:
                 self.remove([starting[call]])
                 continue
             self._failed_starts = 0
-            self._versions.check(machine.id, machine.address, machine.versions)
             starting[call].machine = machine
             starting[call].idle_since = time.monotonic()
+            try:
+                self._versions.check(machine.id, machine.address, machine.versions)
+            except ClusterLostError as error:
+                self.refuse(machine, error)
 
     def _poll(self, wanted: int) -> None:
         self.failures.check()
         self._drained |= private.list_draining_machines()
-        usable = {
-            key: node["Resources"] for key, node in cluster.list_live_machines().items() if key not in self._drained
-        }
+        avoided = self._drained | self._refused
+        usable = {key: node["Resources"] for key, node in cluster.list_live_machines().items() if key not in avoided}
         self._capacity = sum(map(self._count_workers_that_fit, usable.values()))
         if self._capacity < wanted and not self._has_autoscaler:
             self._has_autoscaler = autoscaler.read_autoscaler_status() is not None
