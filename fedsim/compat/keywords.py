@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import wraps
-from inspect import signature
+from inspect import isfunction, signature, unwrap
 from typing import Any
 
 
@@ -18,13 +18,14 @@ def accept_old_keyword(function: Callable[..., Any], old: str, new: str) -> Call
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        if not kwargs:
-            return function(*args)
-        if not old_keywords.keys().isdisjoint(kwargs):
-            for name in old_keywords.keys() & kwargs.keys():
-                kwargs[old_keywords[name]] = kwargs.pop(name)
+        if not kwargs or old_keywords.keys().isdisjoint(kwargs):
+            return plain(*args, **kwargs)
+        for name in old_keywords.keys() & kwargs.keys():
+            kwargs[old_keywords[name]] = kwargs.pop(name)
         return function(*args, **kwargs)
 
+    # A function with several old names has a wrapper for each, which a call without them can skip.
+    plain = unwrap(function, stop=lambda inner: not isfunction(inner) or inner.__code__ is not call.__code__)
     vars(call)["old_keywords"] = old_keywords
     return call
 

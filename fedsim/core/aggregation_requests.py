@@ -715,7 +715,7 @@ def add_weighted_rows(total: Vector | DeferredSum | None, coefficients: Vector, 
     >>> add_weighted_rows(None, np.array([1.0, 10.0]), np.array([[1, 2], [3, 4]], np.float32))
     array([31., 42.])
     """
-    if isinstance(total, DeferredSum):
+    if total is not None and isinstance(total, DeferredSum):
         total = total.compute()
     if isinstance(rows, np.ndarray) and rows.shape[1] > 32 * _COLUMNS_IN_CACHE:
         return _add_long_rows(total, coefficients, rows)

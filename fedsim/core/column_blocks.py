@@ -20,6 +20,8 @@ BLOCK = 8 * _RUN
 
 def map_blocks(function: Callable[[slice], T], size: int, vectors: int = 1) -> list[T]:
     """Call a function with each block of `size` columns of some vectors. The calls may run in parallel."""
+    if 0 < size <= BLOCK:
+        return [function(slice(0, BLOCK))]
     return map_on_idle_cores(function, [slice(first, first + BLOCK) for first in range(0, size, BLOCK)], vectors)
 
 

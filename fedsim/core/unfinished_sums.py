@@ -42,9 +42,11 @@ def add_sum(total: Any, part: Any) -> Any:
 
 def finish_sum(total: Any) -> npt.NDArray[np.float64]:
     """Return a sum as a NumPy array."""
+    if isinstance(total, np.ndarray):
+        return total
     if isinstance(total, DeferredSum):
         return total.compute()
-    if isinstance(total, np.ndarray) or not hasattr(total, "__array_function__"):
+    if not hasattr(total, "__array_function__"):
         return np.asarray(total)
     finished = allocate_sum(len(total))
     np.copyto(finished, total)

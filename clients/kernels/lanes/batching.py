@@ -175,7 +175,7 @@ class MultiLaneTrainer:
 
         The array from the previous call becomes invalid.
         """
-        if self._pool.size < rows * size or view_array_as_tensor(self._pool).device.type != device.type:
+        if self._pool.size < rows * size or isinstance(self._pool, np.ndarray) != (device.type == "cpu"):
             self._pool = view_tensor_as_array(torch.empty((rows * size, 1), dtype=torch.float32, device=device))
         return self._pool.reshape(-1)[: rows * size].reshape(rows, size)
 
@@ -479,7 +479,7 @@ def _train_lanes_as_one_batch(
     # loss's, which changes the rounding of a lone client.
     if lead.device.type == "cpu" and (len(part) > 1 or not lead.work.rules.checks_joined_lanes):
         sorted_lanes = lanes if order is None else lanes[order]
-        rates = [part[lane].settings.rate for lane in sorted_lanes.tolist()]
+        rates = np.array([sampled.settings.rate for sampled in part])[sorted_lanes].tolist()
         stepper = build_joined_stepper(lead.layout, sorted_lanes, rates)
     adjustments = part[0].adjustments
     if adjustments.shift is not None:

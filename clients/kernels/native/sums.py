@@ -58,8 +58,11 @@ def add_rows(total: Total, weights: Vector, rows: npt.NDArray[Any]) -> Total:
     if rows.dtype != np.float32:
         return add_weighted_rows(total, weights, rows)
     waiting = total if isinstance(total, _WaitingRows) else _WaitingRows(total, rows.shape[1])
+    # Not sooner, because the last rows of a node can go straight into the total of all nodes.
+    if len(waiting.rows) >= MAX_WAITING_ROWS:
+        waiting.compute()
     waiting.append(weights, as_floats(rows))
-    return waiting if len(waiting.rows) < MAX_WAITING_ROWS and try_to_keep(rows) else waiting.compute()
+    return waiting if try_to_keep(rows) else waiting.compute()
 
 
 def multiply_rows(left: npt.NDArray[Any], right: npt.NDArray[Any]) -> Vector:
