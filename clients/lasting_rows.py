@@ -1,7 +1,7 @@
 """Long updates that change hands without a copy.
 
-A kernel usually overwrites its updates when the next clients train. A *lasting* row is never reused, so a sum can
-read it later, and the clients' store can keep it.
+A kernel usually overwrites its updates when the next clients train. A *lasting* row is not reused while anything
+refers to it, so a sum can read it later, and the clients' store can keep it.
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from fedsim.analysis.comparison import Comparison
@@ -53,6 +54,7 @@ def write_comparison_files(comparison: Comparison) -> None:
         name_methods(comparison.panels, comparison._results.methods),
     )
     sections = [*map(HtmlReportSection.from_table, [build_answer(comparison), *build_details(comparison)])]
+    sections[0] = replace(sections[0], leads=True)
     sections += write_tuning_report(comparison.folder, {"": comparison})
     write_files(
         comparison.folder, {HTML_FILE: page(title, panels, sections), PNG_FILE: render_panels_png(title, panels)}

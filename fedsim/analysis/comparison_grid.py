@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING
 from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.comparison_files import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
 from fedsim.analysis.publish import FORMATS, draw_figure, write_study_figure
+from fedsim.analysis.render.text import render_text
 from fedsim.analysis.results.compared import ComparedRun
 from fedsim.analysis.results.main_table import MainTable, TableOptions, build_table
 from fedsim.analysis.results.run_set import RunSet, is_fraction
 from fedsim.analysis.results.run_sources import read_run_folders
 from fedsim.analysis.views.curves import MetricCurvesFigure
-from fedsim.analysis.views.main_table import to_frame
+from fedsim.analysis.views.main_table import tabulate, to_frame
 from fedsim.core import ScenarioError
 from fedsim.scenario.figure import Figure
 from fedsim.system.files import atomic_write
@@ -120,9 +121,12 @@ def write_grid_files(grid: ComparisonGrid) -> None:
     write_study_figure(grid.folder, [entry.outcome for entry in grid.entries], grid._figure_options)
 
 
-def format_grid_as_text(grid: ComparisonGrid) -> str:
+def format_grid_as_text(grid: ComparisonGrid, width: int | None = None) -> str:
     """Return a study's main table for a terminal, or an empty string if no run has a result."""
     try:
-        return FORMATS["text"](grid._main_table)
+        table = tabulate(grid._main_table)
     except ScenarioError:
         return ""
+    # Many settings need more room, and their numbers must not wrap.
+    body = render_text(replace(table, title="", notes=(), appendix=None)).splitlines()
+    return render_text(table, width and max(width, *(len(line) + 2 for line in body))) + "\n"

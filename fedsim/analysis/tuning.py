@@ -180,14 +180,7 @@ class GridSearchResults:
     @property
     def summary_lines(self) -> list[str]:
         """Lines of text that give the hyperparameters picked for each method, and the keys that were not tuned."""
-        lines = []
-        for label, point in self.best_settings_by_method.items():
-            remark = self.describe_candidate_selection(point).removeprefix("picked").lstrip(";, ")
-            lines.append(f"picked for {label}: {point.settings_text}" + (f" ({remark})" if remark else ""))
-        return [
-            *lines,
-            *(f"{key} not tuned for {label}: {reason}" for (label, key), reason in self.skip_reasons.items()),
-        ]
+        return summarize_tuning(self, {})
 
     def as_table(self) -> Table:
         """Return a table with the validation score of every combination of hyperparameters that was tried."""
@@ -257,6 +250,16 @@ class GridSearchResults:
             **({"metrics": dict(self.metrics)} if self.metrics else {}),
             **({"caveats": self.caveats} if self.caveats else {}),
         }
+
+
+def summarize_tuning(tuning: GridSearchResults, names: Mapping[str, str]) -> list[str]:
+    """Return the `summary_lines`, with the methods' `names` in place of their labels."""
+    lines = []
+    for label, point in tuning.best_settings_by_method.items():
+        remark = tuning.describe_candidate_selection(point).removeprefix("picked").lstrip(";, ")
+        lines.append(f"picked for {names.get(label, label)}: {point.settings_text}" + (remark and f" ({remark})"))
+    skipped = tuning.skip_reasons.items()
+    return lines + [f"{key} not tuned for {names.get(label, label)}: {reason}" for (label, key), reason in skipped]
 
 
 def _to_dataframe_value(value: Any) -> Any:

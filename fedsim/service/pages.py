@@ -37,9 +37,8 @@ def build_run_page(store: Store, run: str, drawing: Drawing, metrics: Sequence[s
         charts.append(render_chart(chart, drawing.points) | {"metrics": quantities[key]})
     has_estimate = any(map(is_estimate, shown.values()))
     recorded = {"round", *runs.metrics, *["bytes"] * runs.has_metric("bytes_up")}
-    name = runs.runs[0].row.name
     return {
-        "title": f"{name.partition(': ')[0]}: {method.name}" if runs.runs[0].entry else name,
+        "title": runs.runs[0].title,
         "method": method.name,
         "shown": keys,
         "metrics": list_choices({key: runs.define(names[0]).display_name for key, names in quantities.items()}),

@@ -239,6 +239,7 @@ class RunList:
         return {
             "label": self._name_row(runs),
             "name": names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more",
+            "title": runs[0].title + f" and {len(names) - 1} more" * (len(names) > 1),
             "runs": [
                 {"id": run.row.run, "seed": str(run.seed), "status": run.row.status}
                 for run in sorted(runs, key=lambda run: run.seed)

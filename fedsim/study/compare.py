@@ -21,7 +21,7 @@ from fedsim.analysis.results.methods import Preparation, assign_styles
 from fedsim.analysis.results.participation import do_runs_differ_in_participants
 from fedsim.analysis.results.study_plan import PlanEntry, read_plan, write_plan
 from fedsim.analysis.run_result import NOT_RUN, RunResult
-from fedsim.analysis.tuning import GridSearchResults, describe_preparation
+from fedsim.analysis.tuning import GridSearchResults, describe_preparation, summarize_tuning
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.key_aliases import replace_key_aliases
@@ -274,6 +274,7 @@ def run_comparison(
     plan = [(part, label, run) for part in parts for label, run in part.plan_runs(study.seeds)]
     runs = [run for _, _, run in plan]
     styles: dict[str, int] = {}
+    folders: list[Path] = []
     results: dict[int, ComparedRun] = {}
     next_to_report = 0
 
@@ -291,7 +292,7 @@ def run_comparison(
             with SequentialScenarioRunner(runner.signals) as validator:
                 for part in parts:
                     _validate_scenarios_with_data(validator, study.seeds[0], part.scenarios, part.input_hashes)
-        folders = [(finished.get(index) or jobs[index]).folder for index in range(len(plan))]
+        folders[:] = [(finished.get(index) or jobs[index]).folder for index in range(len(plan))]
         styles.update(_record_plan(folder, dict(zip(folders, plan, strict=True)), study.baseline))
         for index, result in finished.items():
             record(index, result)
@@ -322,6 +323,11 @@ def run_comparison(
             part.names,
             styles,
         )
+    # Only the finished runs show whether their participants differed.
+    notes = [comparisons[part.setting.label].difference_notes.get(label, "") for part, label, _ in plan]
+    if any(notes):
+        planned, noted = read_plan(folder), zip(folders, notes, strict=True)
+        write_plan(folder, {path.name: replace(planned[path.name], conditions=note) for path, note in noted})
     return comparisons
 
 
@@ -357,7 +363,7 @@ def _tune(parts: Sequence[_SettingPlan], runner: StudyRunner, last: int, on_resu
         part.scenarios |= best
         outcomes = (trial.outcome for trial in progress.trials if trial.run.entry not in part.tuning.metrics)
         warn_if_not_measured(progress.grid.request.name_option("metric"), progress.metric, outcomes)
-        for line in part.tuning.summary_lines:
+        for line in summarize_tuning(part.tuning, part.names):
             runner.report(f"{part.setting.name}: {line}" if part.setting.name else line)
 
 

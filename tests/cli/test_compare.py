@@ -74,7 +74,8 @@ def test_the_exit_code_is_that_of_the_worst_run(
     command = ["compare", scenario, "--strategies", "mifa,fedavg:server_lr=1e30", "--seeds", "1", "--quiet"]
     assert main([*command, "--out", str(tmp_path / "all")]) == 6
     printed = capsys.readouterr()
-    assert printed.err.startswith("fedavg:server_lr=1e+30, seed 3: diverged: ")
+    assert printed.err.startswith("FedAvg (")
+    assert "1e+30), seed 3: diverged: " in printed.err
     assert "MIFA" in printed.out
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from jsonschema import Draft7Validator
 
+from fedsim.analysis.publish import table
 from fedsim.core import ScenarioError
 from fedsim.scenario import from_dict, json_schema, load, override, to_mapping
 from fedsim.study.compare import compare
@@ -196,6 +197,7 @@ def test_entry_is_marked_by_how_its_runs_differ(
     result = compare(scenario, seeds=1, out=tmp_path / "all", parallel=1)
     assert result.exit_code == 0
     assert result.difference_notes == ({} if mark is None else {"own": mark})
+    assert (f"({mark})" in table(tmp_path / "all", format="text")) == bool(mark)
 
 
 def test_command_line_variant_error_names_the_variant() -> None:

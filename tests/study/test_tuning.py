@@ -111,8 +111,8 @@ def test_repeated_comparison_reuses_the_tuning_runs(tmp_path: Path, capsys: pyte
     command += ["--tune-seeds", "1", "--seeds", "1", "--details", "--out", str(tmp_path / "all")]
     assert main(command) == 0
     first = capsys.readouterr()
-    assert "picked for fedavg: client.lr=0.5 (at the edge of client.lr)" in first.err
-    assert "strategy.beta not tuned for fedavg: it has no such option" in first.err
+    assert "picked for FedAvg: client.lr=0.5 (at the edge of client.lr)" in first.err
+    assert "strategy.beta not tuned for FedAvg: it has no such option" in first.err
     assert "loss on the objective itself (last round; lower is better; seeds 100000)" in first.out
     (tmp_path / "all" / "comparison.json").unlink()  # as after a kill between tuning and the end
     assert main(command) == 0

@@ -23,6 +23,8 @@ class HtmlReportSection:
     title: str
     body: str
     folded: bool = False
+    leads: bool = False
+    """Whether it stands above the charts."""
 
     @classmethod
     def from_table(cls, table: TableContent, *, folded: bool = False) -> HtmlReportSection:
@@ -111,7 +113,8 @@ def page(title: str, panels: Sequence[Chart], sections: Sequence[HtmlReportSecti
         legend=f'<ul class="legend" aria-label="Curves">{legend}</ul>' if labels else "",
         charts=f'<div class="charts">{charts}</div>' if charts else "",
         caption=f'<p class="quiet">{escape(caption)}</p>' if caption else "",
-        sections=escape_control_characters("".join(section.to_html() for section in sections)),
+        sections=escape_control_characters("".join(section.to_html() for section in sections if not section.leads)),
+        lead=escape_control_characters("".join(section.to_html() for section in sections if section.leads)),
     )
 
 
@@ -132,6 +135,7 @@ _PAGE = """<!doctype html>
 <main>
 <h1>{title}</h1>
 {links}
+{lead}
 {legend}
 {caption}
 {charts}

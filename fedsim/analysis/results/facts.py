@@ -62,6 +62,12 @@ def _collapsed_seeds(results: Results, label: str, metric: str) -> Iterator[str]
             yield f"{results.get_title(metric)} {text}"
 
 
+def _unequal_conditions(results: Results, label: str, metric: str) -> Iterator[str]:
+    for run in results.groups[label] if metric == GENERAL else ():
+        if run.entry and run.entry.conditions:
+            yield f"not compared under equal conditions ({run.entry.conditions})"
+
+
 def _limits_of_tuning(results: Results, label: str, metric: str) -> Iterator[str]:
     if metric == GENERAL and (preparation := results.methods[label].preparation):
         yield from (text.removesuffix(".") for text in preparation.caveats)
@@ -116,6 +122,7 @@ def _zero_spectral_gap(results: Results, label: str, metric: str) -> Iterator[st
 
 
 CAVEATS = (
+    _unequal_conditions,
     _collapsed_seeds,
     _gossip_mean_model,
     _gossip_isolation,

@@ -43,7 +43,7 @@ WORSE = "▽"
 """The mark of a mean that is significantly worse than the baseline's."""
 MAX_CELLS = 100_000
 MAX_DIGITS = 12
-_SHARED_SECTIONS = ("data", "model", "participation", "rounds", "validation")
+_SHARED_SECTIONS = ("data", "model", "rounds", "validation")
 """The sections in which rivals should agree."""
 
 

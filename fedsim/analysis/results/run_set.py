@@ -210,6 +210,11 @@ class RecordedRun:
             return variant
         return format_method_name(self._method_parts, without=shown)
 
+    @property
+    def title(self) -> str:
+        """The run's name, in which a comparison's method has its name instead of its label."""
+        return f"{self.row.name.partition(': ')[0]}: {self.entry.method}" if self.entry else self.row.name
+
     def get_value(self, key: str, shown: Collection[str] = ()) -> str | None:
         """Return the run's value of a key, or None. A section, such as `model`, has the value that selects it."""
         if key == METHOD:

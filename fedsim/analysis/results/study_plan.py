@@ -29,6 +29,7 @@ class PlanEntry:
     setting : the run's value on each axis of `across:`.
     is_current : whether the latest call of `compare` in this folder included the run.
     preparation : how the method was tuned. Plans of release 0.5 and earlier do not say.
+    conditions : what the method does not share with its rivals, such as "different data".
     """
 
     method: str
@@ -38,6 +39,7 @@ class PlanEntry:
     is_baseline: bool = False
     is_current: bool = True
     preparation: Preparation | None = None
+    conditions: str = ""
 
 
 def read_plan(study: Path) -> dict[str, PlanEntry]:

@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from fedsim.analysis.results.compared import ComparisonMetric, ComparisonStatistics
 
 _PAIRING = (
-    "Mean over seeds with 95% confidence interval. Runs with the same seed share their data and client availability, "
-    "so p is from the paired t-test, which Holm's method adjusts for multiple comparisons. Above or below means that "
+    "Mean over seeds with 95% confidence interval. Runs are paired by their seeds, and "
+    "p is from the paired t-test, which Holm's method adjusts for multiple comparisons. Above or below means that "
     "the interval excludes zero."
 )
 _SIDES = {"above": "▲ above", "below": "▼ below", "": ""}

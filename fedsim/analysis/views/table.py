@@ -116,7 +116,7 @@ def add_columns(table: Table, columns: Mapping[str, Iterable[str]]) -> Table:
     return replace(table, header=(*table.header, *columns), rows=rows)
 
 
-def split_columns(table: Table, most: int = 7) -> list[Table]:
+def split_columns(table: Table, most: int = 5) -> list[Table]:
     """Divide a table that is too wide for a page into even parts with the same rows. The first has the caption."""
     count = len(table.header) - 1
     if count <= most:

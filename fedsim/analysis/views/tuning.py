@@ -71,6 +71,7 @@ def chart_trials(name: str, tuning: GridSearchResults, label: str) -> TileMap:
         f"score: {tuning.selection_metric_text}",
         "a stronger color is better; ×: diverged; framed: chosen",
         "a cell shows its best trial's mean, and a search chooses among the trials to which it gave the most seeds",
+        "a race keeps its starting values unless they are clearly beaten",
     )
     return TileMap(f"{name}: {tuning.get_verdict(label)}", axes[0], axes[1], tiles, notes)
 

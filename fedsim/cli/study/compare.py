@@ -214,9 +214,12 @@ def _naming_the_across_option() -> Iterator[None]:
 
 def _print_before_answer(comparison: Comparison, setting: str, details: bool) -> None:
     from fedsim.analysis.views.clients import build_group_tables
-    from fedsim.analysis.views.comparison import build_details
+    from fedsim.analysis.views.comparison import build_answer, build_details
 
-    for table in build_details(comparison) if details else build_group_tables(comparison._results):
+    tables = build_details(comparison) if details else [*build_group_tables(comparison._results)]
+    if details and setting:
+        tables.append(build_answer(comparison))
+    for table in tables:
         typer.echo(f"\n{setting and f'{setting}: '}{table.as_text()}")
     print_failed_or_empty_runs(comparison, setting and f", {setting}")
 
@@ -227,7 +230,7 @@ def _print_answer(study: Comparison | ComparisonGrid, details: bool) -> None:
     from fedsim.analysis.views.comparison import build_answer
 
     if isinstance(study, ComparisonGrid):
-        typer.echo(f"\n{format_grid_as_text(study)}")
+        typer.echo(f"\n{format_grid_as_text(study, ANSWER_WIDTH)}")
     else:
         typer.echo(f"\n{render_text(build_answer(study), ANSWER_WIDTH)}\n")
     patterns = ("comparison.*", "table.*", "figure.*", "tuning.*", "settings")
@@ -241,10 +244,10 @@ def _print_answer(study: Comparison | ComparisonGrid, details: bool) -> None:
 
 def print_failed_or_empty_runs(comparison: Comparison, setting: str = "") -> None:
     """Print which runs failed, had no participants, or are missing from the results database."""
-    print_failed_runs((f"{entry.label}{setting}, seed {entry.seed}", entry.outcome) for entry in comparison.failed)
-    print_runs_without_clients(
-        (f"{entry.label}{setting}, seed {entry.seed}", entry.outcome) for entry in comparison.entries
-    )
+    names = comparison._results.titles
+    runs = [(f"{names[entry.label]}{setting}, seed {entry.seed}", entry.outcome) for entry in comparison.entries]
+    print_failed_runs((name, outcome) for name, outcome in runs if outcome.exit_code)
+    print_runs_without_clients(runs)
     if missing := comparison.runs_missing_from_database:
         count = f"{len(missing)} of {len(comparison.entries)} runs are not in the results database"
         typer.echo(f"{count}, so their probes and round 0 are missing; pass --overwrite to rerun them", err=True)

@@ -31,7 +31,7 @@ export function listTable(list, view, { styles, expanded, change }) {
     const isSingle = ids.length === 1;
     const isOpen = !isSingle && expanded.has(first);
     const toggle = () => { expanded[isOpen ? "delete" : "add"](first); change({}); };
-    const name = isSingle ? runLink(first, row.name) : h("button", { type: "button", "aria-expanded": String(isOpen), "data-key": `open ${first}`, title: row.name, onclick: toggle }, row.name);
+    const name = isSingle ? runLink(first, row.title) : h("button", { type: "button", "aria-expanded": String(isOpen), "data-key": `open ${first}`, title: row.name, onclick: toggle }, row.title);
     const line = h("tr", { [isSingle ? "data-run" : "data-group"]: first, "data-chosen": ids.some((id) => picked.has(id)) },
       checkbox(ids, isSingle ? `${row.name}, seed ${row.runs[0].seed}` : row.label, `row ${first}`),
       h("td", { className: "sample" }, first in styles && lineSample(styles[first])),

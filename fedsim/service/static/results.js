@@ -47,7 +47,7 @@ export function renderTable({ header, row_titles: titles, rows, notes, tuning },
 function renderTuning({ title, methods, stored, commands }) {
   const links = (runs) => runs.filter((id) => stored.includes(id)).flatMap((id) => [" ", h("a", { href: `#/runs/${id}` }, "open")]);
   const line = ({ values, score, runs }) => h("tr", {}, h("th", { scope: "row" }, values), h("td", {}, score), h("td", {}, String(runs.length), links(runs)));
-  const head = () => h("thead", {}, h("tr", {}, ["Trial, the best first", "Score", "Seeds"].map((text) => h("th", { scope: "col" }, text))));
+  const head = () => h("thead", {}, h("tr", {}, ["Trial, the chosen first", "Score", "Seeds"].map((text) => h("th", { scope: "col" }, text))));
   function method({ cells: [name, runs, chosen, verdict], trials }) {
     if (!trials.length) return h("p", {}, `${name}: ${verdict}`);
     const table = h("table", {}, head(), h("tbody", {}, trials.map(line)));
