@@ -41,7 +41,10 @@ def submit_and_stop(lab, folder, runtime_env):
     async def manage():
         manager = JobManager(GcsClient(lab.address), str(folder))
         job = await manager.submit_job(
-            entrypoint=f"cd {folder}; {sys.executable} job.py 2> errors", runtime_env=runtime_env
+            entrypoint=f"cd {folder}; {sys.executable} job.py 2> errors",
+            runtime_env=runtime_env,
+            # The machines share Ray's folder, so a driver on a worker would attach to the head's raylet.
+            entrypoint_resources={"node:__internal_head__": 0.01},
         )
         while not (await manager.get_job_status(job)).is_terminal():
             if (folder / "training").exists():

@@ -287,12 +287,13 @@ def lose_and_refuse_workers(lab):
     with pool.open_pool(RayEngine(address=lab.address), print) as workers:
 
         def settle(count):
-            wait_until(lambda: workers.resize(4) or len(workers.list_idle()) == len(workers.workers) == count)
+            wait_until(lambda: workers.resize(4) or len(workers.list_idle()) == count)
             return workers.list_idle()
 
         lost = settle(4)[0]
         workers.remove_lost(lost)
         assert lost.machine.id not in {worker.machine.id for worker in workers.list_idle()}
+        settle(4)
         workers.refuse(lost.machine, DiskError("full"))
         remaining = settle(2)
         assert lost.machine.id not in {worker.machine.id for worker in remaining}

@@ -307,7 +307,8 @@ class RayActorPool:
             except (HostLeftError, LostError) as error:
                 deaths += isinstance(error, LostError)
                 if deaths == worker_pool_grid.MAX_ATTEMPTS:
-                    self._give_up(host, ClusterLostError(f"a host cannot start: {error}"))
+                    remedy = f"see Ray's logs on {ray_cluster.find_address(self.machine_of[host])}"
+                    self._give_up(host, ClusterLostError(f"{error} in {deaths} attempts to start it; {remedy}"))
                 self.notice(f"{error} while it was starting", kind="host-lost", host=f"host-{host}")
                 self._restart(host)
                 began = time.monotonic()

@@ -27,7 +27,7 @@ class Domains(NestedPartition):
     kind: Literal["domains"] = "domains"
     column: Annotated[str, MinLen(1)] = "domain"
     """The column or array that holds each example's domain."""
-    held_out: tuple[str | int, ...] = ()
+    held_out: tuple[int | str, ...] = ()
     """Domains that are only tested. Without a separate test set, all their examples are test examples."""
 
     @property

@@ -231,7 +231,7 @@ class _Dispatcher:
         if not isinstance(error, self._ray.exceptions.RayTaskError):
             self._pool.failures.check(thoroughly=True)
             self._pool.remove_lost(task.worker)
-            self._retry(task, jobs, f"{type(error).__name__}: {' '.join(str(error).split())[-160:]}")
+            self._retry(task, jobs, f"{type(error).__name__} on the machine {task.machine.address}")
             return
         task.worker.idle_since = time.monotonic()
         cause = error.cause
