@@ -25,7 +25,7 @@ def accept_old_keyword(function: Callable[..., Any], old: str, new: str) -> Call
         return function(*args, **kwargs)
 
     # A function with several old names has a wrapper for each, which a call without them can skip.
-    plain = unwrap(function, stop=lambda inner: not isfunction(inner) or inner.__code__ is not call.__code__)
+    plain = unwrap(function, stop=lambda inner: not isfunction(inner) or inner.__globals__ is not globals())
     vars(call)["old_keywords"] = old_keywords
     return call
 
