@@ -3,7 +3,8 @@
     python -m benchmarks.service [--old PATH_OF_FEDSIM_0.6] [--folder FOLDER] [--save]
 
 The long run has random values of the metrics that its page reads. The list is that of `benchmarks.dashboard`. Each
-case gets a new server, and makes the requests of that release's page twice. `--folder` keeps the databases.
+case gets a new server, and makes the requests of that release's page twice. The table has the medians of three turns.
+`--folder` keeps the databases.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import httpx
+import numpy as np
 import psutil
 from sqlalchemy import text
 
@@ -29,7 +31,7 @@ from fedsim.store.blocks import BLOCK, update_blocks
 from fedsim.store.database import Store
 from fedsim.store.queries import list_metric_names
 
-ROUNDS, RUNS = 1_000_000, 10_000
+ROUNDS, RUNS, TURNS = 1_000_000, 10_000, 3
 PAGE = ("runs/long", "runs/long/charts", "runs/long/notices")
 OLD_PAGE = ("runs/long", "groups/styles?run=long", "runs/long/stream", "runs/long/participation", "runs/long/notices")
 
@@ -93,11 +95,10 @@ def main() -> None:
         folder = (given.folder or Path(temporary)).absolute()
         if not (folder / "new").exists():
             create_databases(folder)
-        rows = [
-            [title, *(f"{seconds:.2f}" for seconds in measure(command, folder / name, paths))]
-            for title, command, name, paths in cases
-            if command
-        ]
+        cases = [case for case in cases if case[1]]
+        turns = [[measure(command, folder / name, paths) for _, command, name, paths in cases] for _ in range(TURNS)]
+    medians = zip(cases, np.median(turns, axis=0), strict=True)
+    rows = [[case[0], *(f"{seconds:.2f}" for seconds in visits)] for case, visits in medians]
     publish("Service", table(["CPU seconds", "first visit", "second visit"], rows), given.save)
 
 
