@@ -1,16 +1,19 @@
 """A pytest plugin for the mark `needs`: leave out a test whose needs are not met, and fail one that hides a need.
 
 During a test, each optional program that it has not declared is replaced on PATH by a stand-in that records the call.
-That also reaches scripts and workers. A test that needs a program's path gets it from `find_program`.
+That also reaches scripts and workers. `Popen` is watched too, because a test may bypass PATH with an absolute path or
+an environment of its own. A test that needs a program's path gets it from `find_program`.
 """
 
 from __future__ import annotations
 
 import os
 import shlex
+import shutil
+import subprocess
 import tempfile
 from collections import Counter
-from functools import cache
+from functools import cache, wraps
 from pathlib import Path
 
 import pytest
@@ -67,8 +70,23 @@ class Guard:
         self.calls = Path(folder.name, "calls")
         patch = pytest.MonkeyPatch()
         patch.setenv("PATH", str(self.link), prepend=os.pathsep)
+        patch.setattr(subprocess.Popen, "__init__", self.watch(subprocess.Popen.__init__))
         config.add_cleanup(folder.cleanup)
         config.add_cleanup(patch.undo)
+
+    def watch(self, start):
+        needs = {os.path.realpath(path): name for name, need in NEEDS.items() for path in need.list_paths()}
+
+        @wraps(start)
+        def record_and_start(process, args, *arguments, **options):
+            program = args if isinstance(args, str | bytes | os.PathLike) else args[0]
+            folders = (options.get("env") or os.environ).get("PATH", os.defpath)
+            path = shutil.which(os.fsdecode(program), path=os.fsdecode(folders))
+            if path and (name := needs.get(os.path.realpath(path))) in _undeclared:
+                self.calls.write_text(name)
+            start(process, args, *arguments, **options)
+
+        return record_and_start
 
     def hide_all_but(self, declared):
         _undeclared.update(NEEDS.keys() - declared)

@@ -9,7 +9,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 TESTS = """
-import subprocess
+import os, subprocess
 import pytest
 from tests.declared import find_program
 
@@ -20,6 +20,12 @@ def test_declared():
 
 def test_tolerant_script():
     subprocess.run("pdflatex || true", shell=True, check=True)
+
+def test_absolute_path():
+    subprocess.run([os.path.abspath("pdflatex")], check=True)
+
+def test_own_environment():
+    subprocess.run(["pdflatex"], env={"PATH": os.getcwd()}, check=True)
 
 def test_path():
     find_program("pdflatex")
@@ -50,6 +56,8 @@ def test_outcomes_follow_the_declarations(options, missing, tmp_path):
     assert dict(re.findall(r"^test_it.py::test_(\w+) (\w+)", output, re.MULTILINE)) == {
         "declared": "PASSED",
         "tolerant_script": "ERROR",
+        "absolute_path": "ERROR",
+        "own_environment": "ERROR",
         "path": "FAILED",
         "innocent_of_pdflatex": "PASSED",
         "missing": missing,
