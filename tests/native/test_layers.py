@@ -30,10 +30,23 @@ def assert_tensors_agree(network, found, expected):
         assert np.linalg.norm(ours - theirs) <= 1e-4 * np.linalg.norm(theirs) + 1e-5 * np.linalg.norm(expected)
 
 
+def is_at_a_kink(module, x):
+    """Whether a ReLU's input is so near 0 that rounding decides its gradient."""
+    module, found = deepcopy(module).double(), []
+    for layer in module.modules():
+        if isinstance(layer, nn.ReLU | nn.ReLU6):
+            layer.register_forward_pre_hook(lambda _, x: found.append(((x[0] != 0) & (x[0].abs() < 3e-7)).any()))
+    torch.manual_seed(0)
+    module(x.double())
+    return any(found)
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.slow
 def test_a_random_network_has_pytorchs_gradients_statistics_and_outputs(seed):
     module, x, y = draw_network(seed)
+    if is_at_a_kink(module, x):
+        x = x + 0.01
     exact = deepcopy(module).double()
     expected_loss, expected = differentiate(exact, x.double(), y)
     network, batch = open_network(module, x, y)
