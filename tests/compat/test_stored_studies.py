@@ -119,3 +119,12 @@ def test_an_interrupted_tuning_continues_with_the_trials_of_its_release(unpack: 
     assert set(before) < set(read_runs(study, "tuning/*/.run.json", "run"))
     for pattern in ("tuning/*/summary.json", "*/summary.json"):
         assert read_runs(study, pattern, "scenario_hash") == read_runs(finished, pattern, "scenario_hash")
+
+
+@pytest.mark.usefixtures("quick_studies")
+def test_a_study_whose_trials_were_deleted_keeps_its_tuning_and_says_so(unpack, caplog):
+    study = unpack("0.6") / "finished/tuned"
+    shutil.rmtree(study / "tuning")
+    found = fedsim.compare("tuned.yaml", seeds=2, parallel=1, out=study)
+    assert {entry.outcome.was_reused for entry in found.entries} == {True}
+    assert "release 0.6" in caplog.text

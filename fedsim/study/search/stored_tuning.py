@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from fedsim.analysis.cards.records import read_records
+from fedsim.analysis.tuning import TUNING_FILE
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.engine.run.folder import METADATA_ERRORS
 from fedsim.study.search.tuning import TUNING_FOLDER
@@ -24,17 +25,20 @@ from fedsim.system.files import atomic_write
 log = logging.getLogger(__name__)
 
 # The runs do not tell for good: a study may hold copies of older runs, and an old study gains new ones.
-TUNING_FILE = ".tuning.json"
+NOTE_FILE = ".tuning.json"
 TUNING_FORMAT = VersionedFormat("tuning")
 
 
 def _read_note(folder: Path) -> dict[str, str | None]:
-    path = folder / TUNING_FOLDER / TUNING_FILE
+    path = folder / NOTE_FILE
     with suppress(*METADATA_ERRORS):
         note = TUNING_FORMAT.upgrade(json.loads(path.read_bytes()), path)
         return {"release": note["release"], "search": note["search"]}
     trials = list_stored_runs(folder / TUNING_FOLDER)
-    formats = [run.metadata.first_format for run in (*trials, *list_stored_runs(folder))] if trials else []
+    # The trials may have been deleted to save space. With `across`, each setting's folder has their table.
+    if not (trials or (folder / TUNING_FILE).exists() or any(folder.glob(f"*/{TUNING_FILE}"))):
+        return {}
+    formats = [run.metadata.first_format for run in (*trials, *list_stored_runs(folder))]
     if earlier := [number for number in formats if number < 6]:
         return {"release": "0.6" if max(earlier) == 5 else "0.5", "search": "pattern"}
     return {}
@@ -61,11 +65,13 @@ def note_tuning(folder: Path, request: HyperparameterTuningOptions) -> None:
     if before and before != now:
         log.warning("%s: was tuned in another way before; trials and runs whose settings differ are trained", folder)
     elif request.release is not None and request.search is None:
+        has_section = "" in request.locations
         log.warning(
             "%s: continues the tuning of release %s, with its search and its splits of the test set. To tune anew, "
-            "use another --out and no earlier records, or set `tune.search: race`",
+            "use another --out and no earlier records%s",
             folder,
             request.release,
+            ", or set `tune.search: race`" if has_section else "",
         )
     (folder / TUNING_FOLDER).mkdir(exist_ok=True)
-    atomic_write(folder / TUNING_FOLDER / TUNING_FILE, json.dumps({KEY: TUNING_FORMAT.version, **now}).encode())
+    atomic_write(folder / NOTE_FILE, json.dumps({KEY: TUNING_FORMAT.version, **now}).encode())
