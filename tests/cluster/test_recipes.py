@@ -109,6 +109,7 @@ def test_the_job_array_runs_each_seed_and_can_be_submitted_again(slurm: Machine,
 
 
 @pytest.mark.ray
+@pytest.mark.needs("openssl")
 def test_ray_under_slurm_trains_on_every_node(slurm: Machine, tmp_path: Path) -> None:
     (tmp_path / "scenario.yaml").write_text(json.dumps(SCENARIO))
     (tmp_path / "job.sh").write_text(recipe("srun"))
