@@ -3,6 +3,8 @@
 During a test, each optional program that it has not declared is replaced on PATH by a stand-in that records the call.
 That also reaches scripts and workers. `Popen` is watched too, because a test may bypass PATH with an absolute path or
 an environment of its own. A test that needs a program's path gets it from `find_program`.
+
+In CI, `FEDSIM_TEST_BARE_PATH` is the PATH of a test without needs, which also hides the programs that `needs.py` lacks.
 """
 
 from __future__ import annotations
@@ -68,6 +70,7 @@ class Guard:
         folder = tempfile.TemporaryDirectory(prefix=STAND_INS)
         self.link = Path(folder.name, "current")
         self.calls = Path(folder.name, "calls")
+        self.test_patch = pytest.MonkeyPatch()
         patch = pytest.MonkeyPatch()
         patch.setenv("PATH", str(self.link), prepend=os.pathsep)
         patch.setattr(subprocess.Popen, "__init__", self.watch(subprocess.Popen.__init__))
@@ -99,6 +102,8 @@ class Guard:
                     stand_in.write_text(f"#!/bin/sh\necho {name} >> {shlex.quote(str(self.calls))}\nexit 127\n")
                     stand_in.chmod(0o755)
         self.link.symlink_to(folder)
+        if not declared and (bare := os.environ.get("FEDSIM_TEST_BARE_PATH")):
+            self.test_patch.setenv("PATH", f"{self.link}{os.pathsep}{bare}")
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item):
@@ -116,7 +121,10 @@ class Guard:
         # A shared fixture may end after a test that does not use it.
         self.link.unlink(missing_ok=True)
         _undeclared.clear()
-        yield
+        try:
+            yield
+        finally:
+            self.test_patch.undo()
         if self.calls.exists():
             name = self.calls.read_text().split()[0]
             self.calls.unlink()
