@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# Which method wins when clients are rare? Nine methods with equal tuning, under four patterns of availability.
+# Which method wins when clients are rare? Eight methods with equal tuning, under four patterns of availability.
 #
 #   fedsim data get cifar10
 #   fedsim reproduce rare-clients
@@ -32,9 +32,6 @@ compare:
   - {name: FedAU, strategy: {name: fedau}}
   - {name: FedAWE, strategy: {name: fedawe}}
   - {name: FedAvg with 1/p, strategy: {name: fedavg, normalise: inverse_probability}}
-  - {name: Gossip, strategy: {name: gossip, preset: churn, evaluate_nodes: 3}}
-  - {name: SCAFFOLD with strength, strategy: {name: scaffold}}
-  - {name: FedAWE with clip, strategy: {name: fedawe, clip: 0.5}}
 
 across:
   availability:
@@ -50,7 +47,7 @@ evaluate: {every: 20, clients: all}
 engine: {kind: auto, nodes: 1}
 
 card:
-  title: Nine equally tuned methods on CIFAR-10, when clients are rare
+  title: Eight equally tuned methods on CIFAR-10, when clients are rare
   source: {paper: "fedsim's own benchmark, with the law for participation of Wang and Ji, ICLR 2024"}
   ours:
     - >-
@@ -68,12 +65,6 @@ card:
     - >-
       FedAWE: its server rate is tuned, in place of the clip of 0.5 on the update in its authors' code. They score the
       mean of all clients' models, which lags under long absences, so tuning may choose the server's average instead
-    - >-
-      Gossip: it is tuned and ranked by the mean of all clients' models. Each evaluation also scores the own models of
-      three random clients on the test set
-    - >-
-      Gossip, SCAFFOLD with strength and FedAWE with clip: they were added after the other rows were known, the last two
-      after single runs on the test seeds 11 and 12
   seeds: 10
   intervals: simultaneous
   last: 5
@@ -89,11 +80,8 @@ card:
       FedAU: {strategy.cutoff: [50]}
       # A client repeats its update for each round of absence, which makes a step ten times as long.
       FedAWE: {strategy.server_lr: [0.1], strategy.output: [mean, average]}
-      SCAFFOLD with strength: {strategy.strength: [0.5]}
-      FedAWE with clip: {client.lr: [0.1], strategy.server_lr: [1], strategy.output: [mean, average]}
     trials: {validation: 0.1, evaluate.clients: null, evaluate.update_variance: false}
-  columns:
-    [test_accuracy, client_accuracy_p1, node_accuracy_mean, rounds_to_target, bytes_sent, bytes_stored, sampling_variance]
+  columns: [test_accuracy, client_accuracy_p1, rounds_to_target, bytes_sent, bytes_stored, sampling_variance]
   claims:
     - {says: FedVARP beats FedAvg, of: FedVARP, above: FedAvg}
     - {says: FedStale beats FedAvg, of: FedStale, above: FedAvg}
