@@ -305,6 +305,9 @@ def test_split_of_pfllib_has_the_sizes_that_its_readme_prints(monkeypatch: pytes
 )
 def test_card_runs_on_local_data_files(name: str) -> None:
     options = ["--set", "rounds=2", "--seeds", "1", "--quiet", "--parallel", "1"]
+    if name == "privacy-fashion":
+        # The budget holds for batches of a tenth of a client's examples, and the stand-ins are smaller.
+        options += ["--set", "client.batch_size=6"]
     assert main(["reproduce", name, "--quick", *options]) == 0
     found = read_card_json(Path(f"runs/cards/{name}-quick"))
     assert {one["verdict"] for one in found["claims"]} == {"undecided at this power"}

@@ -103,7 +103,8 @@ def assert_host_loss_changes_nothing(scenario, victim, phase, cluster, tmp_path,
 
     def kill_and_submit(self: Any, batch: Any) -> None:
         kinds = {(message.metadata.group_id, message.metadata.message_type) for message in batch.values()}
-        if ("4", phase) in kinds and not killed:
+        # With `churn`, clients pull in this round and in the one that is then repeated.
+        if ("6", phase) in kinds and not killed:
             killed.append(victim)
             ray.kill(self.hosts.actors[victim], no_restart=True)
         submit(self, batch)
