@@ -193,6 +193,21 @@ def test_too_many_hosts_exit_with_code_4(ray: RaySession, tmp_path: Path) -> Non
 
 
 @pytest.mark.full
+def test_out_of_memory_at_the_start_counts_the_starting_hosts(ray, tmp_path, monkeypatch):
+    kills, start = iter(range(1000)), RayActorPool._start_actor
+
+    def start_and_kill(pool, host):
+        start(pool, host)
+        ray_hosts.ray.kill(pool.actors[host], no_restart=True)
+
+    monkeypatch.setattr(ray_hosts, "count_oom_kills", lambda: next(kills))
+    monkeypatch.setattr(RayActorPool, "_start_actor", start_and_kill)
+    scenario = read(build_scenario("fedstale", engine={"kind": "ray", "hosts": 2}), {})
+    with pytest.raises(CapacityError, match=r"engine\.hosts \D*2\b"):
+        execute_run(scenario, out=tmp_path / "run", ray=ray)
+
+
+@pytest.mark.full
 def test_out_of_memory_kill_is_reported_with_remedies(
     ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -422,10 +422,8 @@ class RayActorPool:
         is_out_of_memory = isinstance(error, OutOfMemoryError) or "low on memory" in reason or "OUT_OF_MEMORY" in reason
         if is_out_of_memory or kills > self._oom_kills:
             self._oom_kills = kills
-            return LostError(
-                "out-of-memory",
-                f"{self.name(host)} ran out of memory; {suggest_memory_savings(self.plan, len(self._pid_and_node_id))}",
-            )
+            remedy = suggest_memory_savings(self.plan, sum(actor is not None for actor in self.actors))
+            return LostError("out-of-memory", f"{self.name(host)} ran out of memory; {remedy}")
         detail = reason.rpartition("The actor ")[2].partition(". ")[0][:160]
         return LostError("host-lost", f"{self.name(host)} was lost ({type(error).__name__}: {detail})")
 
