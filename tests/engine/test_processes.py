@@ -32,6 +32,12 @@ SCENARIO: dict[str, Any] = {
 }
 
 
+@pytest.fixture(autouse=True)
+def ample_ram(monkeypatch):
+    """The number of hosts would otherwise depend on this machine's free RAM."""
+    monkeypatch.setattr("fedsim.engine.run.host_count.read_free_ram", lambda: 64 << 30)
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize("name", ["fedstale", "gossip"])

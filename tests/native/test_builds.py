@@ -163,6 +163,7 @@ def full(*values, id, needs=()):
         full("clang", [*ARM, "-static"], ["qemu-aarch64"], 60, id="clang-neon", needs=["clang", "arm-gcc", "qemu"]),
     ],
 )
+@pytest.mark.timeout(1800)  # The longest case computes for minutes.
 def test_another_build_gives_the_same_bits(compiler, flags, emulator, seeds, tmp_path):
     program = tmp_path / "replay"
     wide = () if EMULATES_WIDE in flags else build.WIDE_FLAGS if flags == build.AVX2_FLAGS else None
