@@ -48,8 +48,10 @@ def _variance_estimate(results: Results, label: str, metric: str) -> Iterator[st
             yield f"sampling variance not measured: {section['missing']}"
         elif "unreliable" in section:
             yield f"the variance is unreliable and not ranked: {section['unreliable']}"
-        elif any(word in str(section.get("assumes")) for word in ("treats", "noise")):
-            yield f"the estimate of the variance {section['assumes']}"
+        elif (assumed := str(section.get("assumes"))).startswith("treats"):
+            yield f"the estimate of the variance {assumed}"
+        elif "noise" in assumed:
+            yield f"the estimate of the variance assumes {assumed}"
 
 
 def _collapsed_seeds(results: Results, label: str, metric: str) -> Iterator[str]:
