@@ -81,7 +81,8 @@ sys.exit(main(["run", sys.argv[2], "--out", sys.argv[3], "--quiet"]))
 def test_file_size_limit_is_reported_like_full_disk(tmp_path: Path) -> None:
     file, folder = tmp_path / "s.yaml", tmp_path / "run"
     file.write_text(json.dumps(build_scenario("fedstale")))
-    command = [sys.executable, "-c", LIMITED, "3000", str(file), str(folder)]
+    # The limit leaves room for the metadata, without which there is no run to resume.
+    command = [sys.executable, "-c", LIMITED, "6000", str(file), str(folder)]
     ended = subprocess.run(command, capture_output=True, text=True, check=False)
     assert ended.returncode == 8, ended.stderr
     assert "File too large" in ended.stderr

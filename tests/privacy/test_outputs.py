@@ -24,12 +24,15 @@ def test_comparisons_show_epsilon_after_their_other_columns(tmp_path, monkeypatc
     spent = sorted(json.loads(path.read_text())["privacy"]["epsilon"] for path in Path("private").rglob("summary.json"))
     for name in ("comparison.csv", "table.csv"):
         before, after = (pd.read_csv(Path(folder, name)) for folder in ("open", "private"))
-        assert list(after)[: before.shape[1]] == list(before)
+        # The sampling variance follows epsilon.
+        earlier = [column for column in before if not column.startswith("sampling_variance")]
+        assert list(after)[: len(earlier)] == earlier
         assert list(after["dp_epsilon"]) == pytest.approx(spent[::-1])
     files = [Path("private", name).read_text() for name in ("comparison.html", "table.tex", "table.md")]
     for output in (capfd.readouterr().out, *files):
-        for text in ("epsilon", "1e-05", "one client", *(f"{epsilon:.4g}" for epsilon in spent)):
+        for text in ("epsilon", "1e-05", "one client", *(f"{epsilon:.3g}" for epsilon in spent)):
             assert text in output
+    assert "the variance assumes independent participation" in files[-1]
     assert files[-1].startswith(Path("open/table.md").read_text().splitlines()[0])
 
 
@@ -38,9 +41,10 @@ def test_comparisons_show_epsilon_after_their_other_columns(tmp_path, monkeypatc
 def test_only_comparable_epsilons_have_a_best(tmp_path, monkeypatch, kind, best):
     monkeypatch.chdir(tmp_path)
     entries = ["fedavg", {"name": "noisier"} | private(kind, noise=8.0)]
-    keys = private("local") | {"rounds": 1, "participation": "full", "compare": entries}
+    # A difference that is the same for every seed has no t-test.
+    keys = private("local") | {"rounds": 4, "participation": {"kind": "uniform", "size": 2}, "compare": entries}
     Path("s.yaml").write_text(yaml.safe_dump(change(DIGITS, keys)))
-    assert main(["compare", "s.yaml", "--seeds", "2", "--parallel", "1", "--out", "study"]) == 0
+    assert main(["compare", "s.yaml", "--seeds", "4", "--parallel", "1", "--out", "study"]) == 0
     assert list(pd.read_csv("study/table.csv")["dp_epsilon_best"]) == best
 
 
