@@ -8,6 +8,7 @@ import os
 import platform
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from typing import Any
@@ -68,6 +69,14 @@ def set_reproducible_numerics(device: str = "cpu") -> dict[str, str | int]:
         "threads": torch.get_num_threads(),
         "device": torch.cuda.get_device_name(device) if torch.device(device).type == "cuda" else "cpu",
     }
+
+
+def create_background_thread(name: str) -> ThreadPoolExecutor:
+    """Return an executor of one thread, in which PyTorch computes as it does in the caller's."""
+    import torch
+
+    # MKL's limit holds for each thread separately. PyTorch applies it to a new thread when that first asks for it.
+    return ThreadPoolExecutor(1, name, initializer=torch.get_num_threads)
 
 
 @lru_cache(maxsize=1)

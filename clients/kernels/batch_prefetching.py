@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 
+from fedsim.clients.reproducible_numerics import create_background_thread
 from fedsim.clients.training_timeout import ClientTimeoutError
 from fedsim.core import Examples
 from fedsim.data.example_reader import ExampleReader
@@ -23,7 +24,7 @@ def prefetch_batches(read: Callable[[int], Examples], count: int, reader: Exampl
     draw from them. The batches are then read in the calling thread, so that the results stay reproducible.
     """
     pending: deque[Future[Examples]] = deque()
-    background = ThreadPoolExecutor(1, "fedsim-prefetch")  # The thread starts with the first task.
+    background = create_background_thread("fedsim-prefetch")  # The thread starts with the first task.
     try:
         for step in range(count):
             if reader.uses_global_generators and holds_random_generator_lock():

@@ -1,7 +1,6 @@
 """Whole runs with the native kernel: the choice, the methods, the engines and failures."""
 
 from collections import Counter
-from platform import machine
 
 import numpy as np
 import pandas as pd
@@ -23,6 +22,7 @@ from tests.native.networks import open_network
 pytestmark = pytest.mark.slow
 
 USER = "tests.native.user_code:"
+HAS_AVX2 = torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
 NORMALIZED = {"model": {"name": USER + "Normalized"}}
 BUILT_IN = {"model": {"name": "cnn", "channels": [5, 9], "dense": [12]}}
 PRIVATE = {"privacy": {"kind": "dp_sgd", "clip": 0.5, "noise": 0.1}}
@@ -120,8 +120,8 @@ def test_clipping_in_the_library_has_the_bits_of_clipping_in_pytorch(function, s
     expected, before = read_model(run(**settings)), calls.copy()
     monkeypatch.setattr(client, "can_clip", can_clip)
     assert read_model(run(**settings)).tobytes() == expected.tobytes()
-    # Other builds of PyTorch round differently, and then keep the step.
-    if function and machine() == "x86_64":
+    # Without AVX2, PyTorch rounds differently, and then keeps the step.
+    if function and HAS_AVX2:
         assert calls[function] >= 2 * before[function] + 8
 
 
@@ -130,7 +130,7 @@ def test_adam_in_the_library_has_the_bits_of_adam_in_pytorch(options, run, monke
     settings, take, steps = {"client": {"optimizer": "adam", "weight_decay": 0.1} | options}, AdamStep.take, []
     monkeypatch.setattr(AdamStep, "take", lambda *arguments: (steps.append(arguments[1].rate), take(*arguments)))
     found = read_model(run(**settings))
-    assert steps.count(0.05) == 16 or machine() != "x86_64"
+    assert steps.count(0.05) == 16 or not HAS_AVX2
     monkeypatch.setattr(client, "can_take_adam_step", lambda *_: False)
     assert read_model(run(**settings)).tobytes() == found.tobytes()
 

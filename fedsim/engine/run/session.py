@@ -7,7 +7,6 @@ import logging
 import os
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -327,7 +326,7 @@ class RunSession:
             stack.callback(csv.close)
             overlap = None
             if isinstance(grid, WorkerPoolGrid):  # The driver is idle while the hosts train, so it can evaluate.
-                overlap = stack.enter_context(ThreadPoolExecutor(1, "fedsim-evaluate"))
+                overlap = stack.enter_context(reproducible_numerics.create_background_thread("fedsim-evaluate"))
             environment = self.experiment.create_participation_simulator()
             self.loop = loop = create_training_loop(
                 self.experiment,
