@@ -227,6 +227,17 @@ def test_added_method_shows_every_claimed_metric(shipped):
     assert table.rows[2][3] == shipped.summary_tables[0].rows[0][1]
 
 
+def test_traffic_counts_each_model_once_with_and_without_a_server(shipped):
+    entries = "[{name: plain, strategy: fedavg}, {name: stale, strategy: {name: gossip, topology: {kind: ring}}}]"
+    everyone = "across={rate: [{name: often, participation: {kind: bernoulli, probabilities: 1}}]}"
+    plain = ["card.tune=null", "card.published=[]", "probe=null", "card.columns=[test_accuracy, bytes_sent]"]
+    result, _ = run(f"compare={entries}", everyone, *plain)
+    # In 4 rounds, 4 clients each download and upload, or send to two neighbors, a model of 8 float32 values.
+    assert {(record.entry, record.totals["bytes_sent"]) for record in result.records} == {
+        (entry, 4 * 4 * 2 * 8 * 4) for entry in ("plain", "stale")
+    }
+
+
 def test_second_metric_gets_the_paired_differences_that_it_would_as_the_first(shipped):
     result, _ = run("card.columns=[test_loss, test_accuracy, probe_variance, bytes_sent]", record="results/tiny.jsonl")
     assert result.tables[-1].header == ("", "often", "seldom")

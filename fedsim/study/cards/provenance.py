@@ -32,7 +32,7 @@ _SUMMARY_KEYS = (
     *("scenario_hash", "schedule_hash", "params_sha256", "machine", "versions"),
 )
 _TIMES = ("round_s", "evaluate_s", "probe_s")
-_TRAFFIC = ("bytes_up", "bytes_down")
+_TRAFFIC = ("bytes_up", "bytes_down", "bytes_exchanged")
 
 
 def compute_dataset_sha256(data: Any) -> str:
@@ -110,7 +110,9 @@ def describe_run(
     curves = {str(name): (rows["round"].tolist(), rows["value"].tolist()) for name, rows in frame.groupby("metric")}
     totals = {}
     if run.trial is None and BYTES_SENT in card.columns:
-        totals[BYTES_SENT] = sum(sum(curves[name][1]) for name in _TRAFFIC if name in curves)
+        sums = {name: sum(curves[name][1]) for name in _TRAFFIC if name in curves}
+        # In gossip, one client's upload is another's download.
+        totals[BYTES_SENT] = sums.get("bytes_exchanged", sum(sums.values()))
     if run.trial is None and BYTES_STORED in card.columns:
         totals[BYTES_STORED] = _count_stored_bytes(run, loader.load_data(run.scenario, run.inputs))
     summary = {name: result.summary[name] for name in _SUMMARY_KEYS if name in result.summary}
