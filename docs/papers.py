@@ -16,7 +16,7 @@ from shutil import copyfile
 from typing import Any
 
 import numpy as np
-from rare_clients import SERIES, TASKS, draw_differences, read_columns, tabulate
+from rare_clients import SERIES, TASKS, draw_differences, read_columns, tabulate, tabulate_gossip
 
 from fedsim.analysis.cards.files import JSON_FILE
 from fedsim.analysis.cards.records import RECORDS_FILE, read_records
@@ -141,6 +141,7 @@ def build_pages() -> dict[str, str]:
         "headline numbers": _format_published(recorded, headline=True),
         "unpublished": _format_unpublished(recorded),
         "results": join_cells(*tabulate(read_columns(recorded, TASKS))),
+        "gossip": join_cells(*tabulate_gossip(recorded)),
         "series": join_cells(*tabulate(read_columns(recorded, SERIES))),
     }
     marked = re.compile(rf"<!-- ({'|'.join(blocks)}) -->\n.*?<!-- end -->", re.DOTALL)

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from math import nan
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from fedsim.analysis.render.figures import render_panels_png
@@ -72,6 +73,22 @@ def tabulate(columns: list[Column]) -> tuple[list[str], list[list[str]]]:
     labels = dict.fromkeys(label for column in columns for label in column.labels)
     rows = [[label, *(column.format_cell(label) for column in columns)] for label in labels]
     return ["all data / rarest tenth", *(column.title for column in columns)], rows
+
+
+def tabulate_gossip(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
+    """Return a header, and a row for each setting with gossip's accuracies and traffic beside FedAvg's."""
+    rows = []
+    for name, task in TASKS.items():
+        for setting, comparison in results[name]["settings"].items():
+            entries = {entry["label"]: entry for entry in comparison["strategies"]}
+            scores = [("FedAvg", "test_accuracy"), ("Gossip", "test_accuracy"), ("Gossip", "node_accuracy_mean")]
+            cells = [f"{fmean(_read_percent(entries[label], metric).values()):.1f}" for label, metric in scores]
+            seeds = [run for run in results[name]["runs"] if run["setting"] == setting and run["trial"] is None]
+            for label in ("FedAvg", "Gossip"):
+                sent = fmean(run["totals"]["bytes_sent"] for run in seeds if run["entry"] == label)
+                cells.append(f"{sent / 1e9:.1f}")
+            rows.append([f"{task}, {setting}", *cells])
+    return ["", "FedAvg", "gossip's mean model", "clients' own models", "GB sent by FedAvg", "GB sent by gossip"], rows
 
 
 def draw_differences(columns: list[Column], path: Path) -> None:

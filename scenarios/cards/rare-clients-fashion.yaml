@@ -23,6 +23,6 @@ across:
     - {name: long absences, participation: {kind: markov, probabilities: *unequal, activation: 0.01}}
 
 card:
-  title: Eight equally tuned methods on Fashion-MNIST, when clients are rare
+  title: Nine equally tuned methods on Fashion-MNIST, when clients are rare
   target: {metric: test_accuracy, value: 0.8}
-  hours: {full: 1.1, quick: 0.03}
+  hours: {full: 1.4, quick: 0.04}

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# Which method wins when clients are rare? Eight methods with equal tuning, under four patterns of availability.
+# Which method wins when clients are rare? Nine methods with equal tuning, under four patterns of availability.
 #
 #   fedsim data get cifar10
 #   fedsim reproduce rare-clients
@@ -32,6 +32,7 @@ compare:
   - {name: FedAU, strategy: {name: fedau}}
   - {name: FedAWE, strategy: {name: fedawe}}
   - {name: FedAvg with 1/p, strategy: {name: fedavg, normalise: inverse_probability}}
+  - {name: Gossip, strategy: {name: gossip, preset: churn, evaluate_nodes: 3}}
 
 across:
   availability:
@@ -47,7 +48,7 @@ evaluate: {every: 20, clients: all}
 engine: {kind: auto, nodes: 1}
 
 card:
-  title: Eight equally tuned methods on CIFAR-10, when clients are rare
+  title: Nine equally tuned methods on CIFAR-10, when clients are rare
   source: {paper: "fedsim's own benchmark, with the law for participation of Wang and Ji, ICLR 2024"}
   ours:
     - >-
@@ -65,6 +66,9 @@ card:
     - >-
       FedAWE: its server rate is tuned, in place of the clip of 0.5 on the update in its authors' code. They score the
       mean of all clients' models, which lags under long absences, so tuning may choose the server's average instead
+    - >-
+      Gossip: it is tuned and ranked by the mean of all clients' models. Each evaluation also scores the own models of
+      three random clients on the test set. Its row was added after the others were known
   seeds: 10
   intervals: simultaneous
   last: 5
@@ -81,12 +85,13 @@ card:
       # A client repeats its update for each round of absence, which makes a step ten times as long.
       FedAWE: {strategy.server_lr: [0.1], strategy.output: [mean, average]}
     trials: {validation: 0.1, evaluate.clients: null, evaluate.update_variance: false}
-  columns: [test_accuracy, client_accuracy_p1, rounds_to_target, bytes_sent, bytes_stored, sampling_variance]
+  columns:
+    [test_accuracy, client_accuracy_p1, node_accuracy_mean, rounds_to_target, bytes_sent, bytes_stored, sampling_variance]
   claims:
     - {says: FedVARP beats FedAvg, of: FedVARP, above: FedAvg}
     - {says: FedStale beats FedAvg, of: FedStale, above: FedAvg}
     - {says: FedAU beats FedAvg, of: FedAU, above: FedAvg}
-  hours: {full: 6, quick: 0.08}
+  hours: {full: 7, quick: 0.09}
   quick:
     rounds: 16
     client.schedule.rounds: 16

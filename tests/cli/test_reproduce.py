@@ -241,9 +241,9 @@ def test_shipped_results_have_the_protocols_of_their_cards():
 @pytest.mark.parametrize(("name", "patterns"), [("rare-clients", 4), ("rare-clients-fashion", 2)])
 def test_saved_benchmark_is_complete_and_mostly_bracketed(name, patterns):
     saved = json.loads((Path(__file__).parents[2] / f"docs/cards/{name}.json").read_text())
-    assert (saved["form"], saved["not_run"], len(saved["runs"])) == ("full", {}, patterns * 9 * (24 + 10))
+    assert (saved["form"], saved["not_run"], len(saved["runs"])) == ("full", {}, patterns * 10 * (24 + 10))
     verdicts = [verdict for part in saved["settings"].values() for verdict in part["tuning"]["verdicts"].values()]
-    assert verdicts.count("bracketed") >= 0.8 * patterns * 9
+    assert verdicts.count("bracketed") >= 0.8 * patterns * 10
 
 
 @pytest.mark.parametrize(
@@ -260,14 +260,14 @@ def look_up(results, run):
 
 @pytest.mark.usefixtures("stand_ins")
 @pytest.mark.parametrize("name", ["rare-clients", "rare-clients-fashion"])
-def test_every_method_of_the_benchmark_tunes_both_rates_and_at_most_one_option(name):
+def test_every_method_of_the_benchmark_tunes_its_rates_and_at_most_one_option(name):
     plan = plan_card(load_paper_reproduction_card(name))
     assert len(plan.seeds) == 10
     for part in plan.parts:
         assert part.grid.num_trials == 24
-        assert len(part.grid.searches) == len(part.scenarios) == 9
-        for search in part.grid.searches.values():
-            assert search.keys[:2] == ["client.lr", "strategy.server_lr"]
+        assert len(part.grid.searches) == len(part.scenarios) == 10
+        for label, search in part.grid.searches.items():
+            assert search.keys[:2] == ["client.lr"] + ["strategy.server_lr"] * (label != "Gossip")
             assert len(search.keys) <= 3
     assert {(run.scenario.client.clip_norm, run.scenario.rounds) for run in plan.list_runs()} == {(10, 1000)}
 
