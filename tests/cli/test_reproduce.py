@@ -30,6 +30,7 @@ from tests.data.stand_ins import write_cifar, write_heart_disease
 
 pytestmark = pytest.mark.slow
 
+BENCHMARK_ROWS = 11
 CARD = """\
 name: tiny
 seed: 1
@@ -241,9 +242,9 @@ def test_shipped_results_have_the_protocols_of_their_cards():
 @pytest.mark.parametrize(("name", "patterns"), [("rare-clients", 4), ("rare-clients-fashion", 2)])
 def test_saved_benchmark_is_complete_and_mostly_bracketed(name, patterns):
     saved = json.loads((Path(__file__).parents[2] / f"docs/cards/{name}.json").read_text())
-    assert (saved["form"], saved["not_run"], len(saved["runs"])) == ("full", {}, patterns * 10 * (24 + 10))
+    assert (saved["form"], saved["not_run"], len(saved["runs"])) == ("full", {}, patterns * BENCHMARK_ROWS * (24 + 10))
     verdicts = [verdict for part in saved["settings"].values() for verdict in part["tuning"]["verdicts"].values()]
-    assert verdicts.count("bracketed") >= 0.8 * patterns * 10
+    assert verdicts.count("bracketed") >= 0.8 * patterns * BENCHMARK_ROWS
 
 
 @pytest.mark.parametrize(
@@ -265,7 +266,7 @@ def test_every_method_of_the_benchmark_tunes_its_rates_and_at_most_one_option(na
     assert len(plan.seeds) == 10
     for part in plan.parts:
         assert part.grid.num_trials == 24
-        assert len(part.grid.searches) == len(part.scenarios) == 10
+        assert len(part.grid.searches) == len(part.scenarios) == BENCHMARK_ROWS
         for label, search in part.grid.searches.items():
             assert search.keys[:2] == ["client.lr"] + ["strategy.server_lr"] * (label != "Gossip")
             assert len(search.keys) <= 3
