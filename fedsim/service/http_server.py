@@ -21,6 +21,8 @@ class Server(uvicorn.Server):
     def __init__(self, app: FastAPI) -> None:
         config = uvicorn.Config(
             app,
+            # Applying uvicorn's default would close every logging handler of the process.
+            log_config=None,
             log_level="warning",
             access_log=False,
             server_header=False,
