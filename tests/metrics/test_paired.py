@@ -23,6 +23,7 @@ from fedsim.analysis.results.paired_statistics import (
     paired_difference,
     rounds_to_target,
 )
+from fedsim.analysis.views.cells import format_difference_with_interval, format_interval
 
 
 @pytest.mark.parametrize(("count", "quantile"), [(2, 12.706), (3, 4.303), (5, 2.776), (10, 2.262), (31, 2.042)])
@@ -216,3 +217,18 @@ def test_long_curve_is_downsampled_to_bin_means() -> None:
 
 def test_band_without_seeds_is_empty() -> None:
     assert len(compute_confidence_band([]).rounds) == 0
+
+
+@pytest.mark.parametrize(
+    ("numbers", "fraction", "percent"),
+    [
+        ((0.057, -1e-5, 0.114), "+0.057 [-0.000, +0.114]", "5.7 [-0.0, 11.4]"),
+        ((0.057, 1e-5, 0.114), "+0.057 [+0.000, +0.114]", "5.7 [0.0, 11.4]"),
+        ((-0.057, -0.114, -1e-5), "-0.057 [-0.114, -0.000]", "-5.7 [-11.4, -0.0]"),
+        ((-0.0, -0.0, 0.0), "+0.000 [+0.000, +0.000]", "0.0 [0.0, 0.0]"),
+    ],
+)
+def test_rounding_keeps_an_end_on_its_side_of_zero(numbers, fraction, percent):
+    difference = PairedDifference(*numbers, 10, 0.05)
+    assert format_difference_with_interval(difference, "test_accuracy") == fraction
+    assert format_interval(difference, "test_accuracy", percent=True) == percent

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import groupby
-from math import isfinite
+from math import inf, isfinite
 from typing import Self
 
 from fedsim.analysis.results.digits import Digits, choose_digits
@@ -101,6 +101,9 @@ def format_interval(interval: ConfidenceInterval, metric: str, percent: bool = F
     size = max(filter(isfinite, map(abs, deciding)), default=0.0)
     digits = Digits.choose(size, 100) if percent else choose_digits(size, metric)
     mean, low, high = (digits.format(number, sign) for number in numbers)
-    if isinstance(interval, PairedDifference) and interval.has_no_spread and low == high:
-        return f"{mean} (no spread)"
+    if isinstance(interval, PairedDifference):
+        if interval.has_no_spread and low == high:
+            return f"{mean} (no spread)"
+        # The signs show whether the interval includes zero, so a number that rounds to zero keeps its minus.
+        mean, low, high = (f"-{digits.format(-x)}" if -inf < x < 0 else digits.format(x, sign) for x in numbers)
     return f"{mean} [{low}, {high}]" if isfinite(interval.low) else mean
