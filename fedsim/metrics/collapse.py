@@ -6,28 +6,21 @@ from collections.abc import Mapping
 from math import isfinite
 from statistics import median
 
-from fedsim.metrics.registry import higher_is_better
+from fedsim.metrics.registry import get_metric_bounds, higher_is_better
+
+CLEAR_GAP = 0.1
+"""Ten points of a fraction such as an accuracy, or a tenth of another metric's initial value."""
 
 
 def describe_collapsed_seeds(metric: str, ends: Mapping[int, tuple[float, float]]) -> str:
     """Name the collapsed seeds, given each seed's value before and after training. Return "" if there are none.
 
-    A seed has collapsed if it gets less than half as far from the untrained model as the better half of the seeds do.
-    That half must have improved by half of the initial value, or the differences may be noise around a good start.
-
     >>> describe_collapsed_seeds("test_accuracy", {0: (0.1, 0.9), 1: (0.1, 0.32), 2: (0.1, 0.86)})
     'collapsed on seed 1 (0.32, against a median of 0.88 on the others); the mean includes it'
     """
-    sign = 1 if higher_is_better(metric) else -1
-    initial = [before for before, _ in ends.values() if isfinite(before)]
     final = {seed: after for seed, (_, after) in sorted(ends.items()) if isfinite(after)}
-    if not initial or len(final) < 2:
-        return ""
-    start = median(initial)
-    gains = {seed: sign * (value - start) for seed, value in final.items()}
-    usual = median(sorted(gains.values())[len(gains) // 2 :])
-    collapsed = [seed for seed, gain in gains.items() if gain < usual / 2]
-    if usual <= abs(start) / 2 or not collapsed:
+    collapsed = _find_collapsed(metric, {seed: ends[seed] for seed in final})
+    if not collapsed:
         return ""
     values = ", ".join(f"{final[seed]:.3g}" for seed in collapsed)
     others = median(value for seed, value in final.items() if seed not in collapsed)
@@ -36,3 +29,26 @@ def describe_collapsed_seeds(metric: str, ends: Mapping[int, tuple[float, float]
         f"collapsed on {noun} {', '.join(map(str, collapsed))} ({values}, against a median of {others:.3g} on the "
         f"others); the mean includes {pronoun}"
     )
+
+
+def _find_collapsed(metric: str, ends: Mapping[int, tuple[float, float]]) -> list[int]:
+    """Return the seeds that get less than halfway from the untrained model to the better half of the seeds."""
+    sign = 1 if higher_is_better(metric) else -1
+    initial = {seed: sign * before for seed, (before, _) in ends.items() if isfinite(before)}
+    final = {seed: sign * after for seed, (_, after) in ends.items()}
+    if not initial:
+        return []
+    start = median(initial.values())
+    good = median(sorted(final.values())[len(final) // 2 :])
+    # Unless the better seeds have come far, a small gap may be noise around the start.
+    unit = 1 if get_metric_bounds(metric) == (0, 1) else abs(start)
+    least_gap = 0 if good - start > abs(start) / 2 else CLEAR_GAP * unit
+    # A gap far beyond what training has changed was there from the start.
+    most_gap = 2 * max(abs(final[seed] - before) for seed, before in initial.items())
+    collapsed = []
+    for seed, value in final.items():
+        # Neither a lucky nor an unlucky initial model counts against its seed.
+        halfway = (min(start, initial.get(seed, start)) + good) / 2
+        if value < halfway and least_gap < good - value <= most_gap:
+            collapsed.append(seed)
+    return collapsed

@@ -60,6 +60,14 @@ def test_the_unit_of_a_loss_changes_no_trial(budget):
     assert run(1) == run(2**-12) == run(2**12)
 
 
+@pytest.mark.parametrize(("beyond", "open_axes"), [({}, [0]), ({(64.0,): [-9.0]}, [])])
+def test_a_tie_does_not_hide_scores_that_rise_up_to_the_edge(beyond, open_axes):
+    space = Space([Axis((1.0,))])
+    scores = {(1.0,): [-5.03], (4.0,): [-5.02, -5.02], (16.0,): [-5.0, -5.0]} | beyond
+    assert race.choose(space, scores) == (4.0,)
+    assert race.list_open_axes(space, scores) == open_axes
+
+
 @pytest.mark.parametrize("axes", [RATES.axes, [Axis((0, 1), "choice")], [Axis((0.0, 1.0)), Axis((3,), "integer", 1)]])
 @pytest.mark.parametrize("scale", [ACCURACY, race.Scale()])
 def test_any_scores_give_a_finished_choice_within_the_budget(axes, scale):
@@ -76,10 +84,18 @@ def test_any_scores_give_a_finished_choice_within_the_budget(axes, scale):
         ("test_loss", 2.3, [2.2, 0.3, nan], "seed 0 "),
         ("test_accuracy", 0.1, [0.9, 0.8, 0.7], ""),
         ("test_accuracy", 0.9, [0.9, 0.92, 0.93], ""),
+        ("test_accuracy", 0.1, [0.09, 0.12, 0.13], ""),
+        ("test_accuracy", 0.5, [0.65, 0.5, 0.67], "seed 1 "),
+        ("test_accuracy", 0.9, [0.9, 0.89, 0.3], "seed 2 "),
+        ("test_loss", 0.69, [0.5, 0.52, 0.69], "seed 2 "),
+        ("test_accuracy", [0.64, 0.19, 0.51, 0.3, 0.44], [0.79, 0.48, 0.7, 0.53, 0.61], ""),
+        ("test_accuracy", [0.64, 0.19], [0.65, 0.19], ""),
+        ("test_accuracy", [0.1, 0.1, 0.7], [0.9, 0.9, 0.75], ""),
+        ("test_accuracy", 0.1, [0.05], ""),
     ],
 )
 def test_collapsed_seeds_are_named(metric, before, after, named):
-    text = describe_collapsed_seeds(metric, {seed: (before, value) for seed, value in enumerate(after)})
+    text = describe_collapsed_seeds(metric, dict(enumerate(np.broadcast(before, after))))
     assert named in text if named else not text
 
 

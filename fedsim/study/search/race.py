@@ -17,7 +17,16 @@ from dataclasses import dataclass
 from math import ceil, inf, isfinite, nan, prod, sqrt
 from statistics import fmean, stdev
 
-from fedsim.study.search.pattern import COARSE, Point, Scores, Space, list_neighbors, rank_points, take_new
+from fedsim.study.search.pattern import (
+    COARSE,
+    Point,
+    Scores,
+    Space,
+    find_open_axes,
+    list_neighbors,
+    rank_points,
+    take_new,
+)
 
 CHANCE, WEAK = 0.05, 0.2
 """Progress below the first is noise. Below the second, a peak may be noise too."""
@@ -65,11 +74,22 @@ def propose(space: Space, scores: Scores, budget: int, scale: Scale) -> list[Poi
 
 def choose(space: Space, scores: Scores) -> Point:
     """Return the winner of a finished race."""
+    return min(_list_tied(space, scores), key=lambda point: prod(point[k] for k in space.find_axes("rate")))
+
+
+def list_open_axes(space: Space, scores: Scores) -> list[int]:
+    """Return the axes on which a better value may lie. A tie must not hide that the scores rise up to an edge."""
+    points = choose(space, scores), _list_tied(space, scores)[0]
+    return sorted({k for point in points for k in find_open_axes(space, scores, point)})
+
+
+def _list_tied(space: Space, scores: Scores) -> list[Point]:
+    """Return the points that may win, the best first."""
     ranked, start = rank_points(scores), _find_start(space, scores)
     seeds = len(scores[ranked[0]])
     finalists = _list_finalists(scores, seeds)
     if seeds == 1 or not finalists:
-        return ranked[0]
+        return ranked[:1]
 
     def beats_start(point: Point) -> bool:
         gains = [own - other for own, other in zip(scores[point], scores[start], strict=True)]
@@ -78,8 +98,7 @@ def choose(space: Space, scores: Scores) -> Point:
     if start in finalists and not _is_start_far_off(space, scores):
         finalists = [point for point in finalists if point == start or beats_start(point)]
     best = fmean(scores[finalists[0]])
-    tied = [point for point in finalists if fmean(scores[point]) >= best - TIE * abs(best)]
-    return min(tied, key=lambda point: prod(point[k] for k in space.find_axes("rate")))
+    return [point for point in finalists if fmean(scores[point]) >= best - TIE * abs(best)]
 
 
 def _find_start(space: Space, scores: Scores) -> Point:

@@ -185,9 +185,14 @@ class TuningProgress:
                 values = self._read_values(trials, metrics[label])
                 results[point] = [sign * value for value in values]
                 tried.append(TuningCandidateResult(label, search.name_values(point), values, runs))
-            best = race.choose(search.space, scores) if grid.request.races else rank_points(results)[0]
+            if grid.request.races:
+                best = race.choose(search.space, scores)
+                open_axes = race.list_open_axes(search.space, scores)
+            else:
+                best = rank_points(results)[0]
+                open_axes = find_open_axes(search.space, scores, best)
             chosen[label] = search.build_candidate(best)
-            open_keys[label] = tuple(search.keys[k] for k in find_open_axes(search.space, scores, best))
+            open_keys[label] = tuple(search.keys[k] for k in open_axes)
             if not self._has_learned(label, groups[best]):
                 verdicts[label] = NOT_LEARNED
         counts = (len(self._read_averaged(trial, metrics[trial.run.entry])) for trial in self.trials)
