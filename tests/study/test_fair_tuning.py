@@ -9,6 +9,7 @@ import pytest
 from PIL import Image
 
 import fedsim
+from fedsim.analysis.views.comparison import build_answer, build_paper_table
 from fedsim.data.fetched import tables
 from fedsim.scenario import from_dict, scenario_hash, to_mapping
 from fedsim.study.compare import plan_comparison
@@ -184,6 +185,25 @@ def test_each_entry_is_scored_by_a_metric_that_it_reports(tmp_path):
         "test_accuracy",
         "personal_accuracy_mean",
     ]
+
+
+def test_local_training_has_no_server_to_tune_or_to_rank(tmp_path):
+    found = compare(tmp_path, compare=["fedavg", "local"], tune={"budget": 2})
+    assert [*found.tuning.best_settings_by_method["local"].values] == ["client.lr"]
+    answer, paper = build_answer(found), build_paper_table(found)
+    assert [row[answer.header.index("variance")] == "–" for row in answer.rows] == [False, True]
+    assert found.table.sampling_variance.isna().tolist() == [False, True]
+    for table in (answer, paper):
+        assert sum(note.startswith("Local: ") and "own models" in note for note in table.notes) == 1
+    assert "Local" in paper.appendix.title
+
+
+@pytest.mark.parametrize("clients", [None, "all"])
+def test_a_baseline_without_a_personal_score_gets_advice_that_works(clients, tmp_path):
+    changes = {"model": {"name": "mlp", "hidden": [8]}, "evaluate": {"clients": clients}, "tune": None}
+    answer = build_answer(compare(tmp_path, compare=["fedavg", "fedper"], **changes))
+    is_advised = any(note.startswith("FedAvg: ") and "evaluate.clients" in note for note in answer.notes)
+    assert is_advised == (answer.rows[0][1] == "–") == (clients is None)
 
 
 def test_a_choice_at_chance_has_its_own_verdict(tmp_path):

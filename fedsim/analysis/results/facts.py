@@ -64,6 +64,19 @@ def _collapsed_seeds(results: Results, label: str, metric: str) -> Iterator[str]
             yield f"{results.get_title(metric)} {text}"
 
 
+def _own_models(results: Results, label: str, metric: str) -> Iterator[str]:
+    # A view with `any_data` has its own mark for this.
+    for run in results.drawn[label].values() if metric != GENERAL and not results.any_data else ():
+        if (data := run.describe_stand_in(metric)) and results.read_curve(run, metric):
+            yield f"test scores are means over the clients' own models, evaluated on {data}"
+
+
+def _unevaluated_clients(results: Results, label: str, metric: str) -> Iterator[str]:
+    for run in results.counted[label].values() if re.fullmatch("personal_.*_mean", metric) else ():
+        if not run.client_evaluation and not results.read_curve(run, metric):
+            yield "no client was evaluated; for a personal score, set `evaluate.clients: all` in the scenario"
+
+
 def _unequal_conditions(results: Results, label: str, metric: str) -> Iterator[str]:
     for run in results.groups[label] if metric == GENERAL else ():
         if run.entry and run.entry.conditions:
@@ -126,6 +139,8 @@ def _zero_spectral_gap(results: Results, label: str, metric: str) -> Iterator[st
 CAVEATS = (
     _unequal_conditions,
     _collapsed_seeds,
+    _own_models,
+    _unevaluated_clients,
     _gossip_mean_model,
     _gossip_isolation,
     _gossip_start,

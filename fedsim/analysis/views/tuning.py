@@ -27,7 +27,11 @@ def list_preparations(settings: Settings) -> dict[str, Preparation]:
 def build_choices_table(settings: Settings) -> Table | None:
     """Return each method's trials, chosen values and verdict, or None if none was tuned."""
     prepared = list_preparations(settings)
-    criteria = dict.fromkeys(one.chosen_by for one in prepared.values() if one.trials)
+    users: dict[str, list[str]] = {}
+    for name, one in prepared.items():
+        if one.trials:
+            users.setdefault(one.chosen_by, []).append(name)
+    criteria = [f"for {' and '.join(names)}, by {text}" if k else text for k, (text, names) in enumerate(users.items())]
     rows = tuple((name, *_format_cells(one)) for name, one in prepared.items())
     header = ("", "runs", "chosen", "verdict")
     return Table(f"Tuned by {'; '.join(criteria)}", header, rows, prose=2) if criteria else None
