@@ -30,7 +30,7 @@ from tests.data.stand_ins import write_cifar, write_heart_disease
 
 pytestmark = pytest.mark.slow
 
-BENCHMARK_ROWS = 11
+BENCHMARK_ROWS = 12
 CARD = """\
 name: tiny
 seed: 1
