@@ -9,7 +9,7 @@ from statistics import median
 from fedsim.metrics.registry import get_metric_bounds, higher_is_better
 
 CLEAR_GAP = 0.1
-"""Ten points of a fraction such as an accuracy, or a tenth of another metric's initial value."""
+"""Ten points of a fraction such as an accuracy, or a tenth of another metric's initial value. Less may be noise."""
 
 
 def describe_collapsed_seeds(metric: str, ends: Mapping[int, tuple[float, float]]) -> str:
@@ -40,9 +40,10 @@ def _find_collapsed(metric: str, ends: Mapping[int, tuple[float, float]]) -> lis
         return []
     start = median(initial.values())
     good = median(sorted(final.values())[len(final) // 2 :])
-    # Unless the better seeds have come far, a small gap may be noise around the start.
-    unit = 1 if get_metric_bounds(metric) == (0, 1) else abs(start)
-    least_gap = 0 if good - start > abs(start) / 2 else CLEAR_GAP * unit
+    least_gap = CLEAR_GAP * (1 if get_metric_bounds(metric) == (0, 1) else abs(start))
+    # If nearly all seeds have failed, only the best one shows what the method can do.
+    if good - start <= least_gap:
+        good = max(final.values())
     # A gap far beyond what training has changed was there from the start.
     most_gap = 2 * max(abs(final[seed] - before) for seed, before in initial.items())
     collapsed = []

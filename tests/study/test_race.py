@@ -85,6 +85,8 @@ def test_any_scores_give_a_finished_choice_within_the_budget(axes, scale):
         ("test_accuracy", 0.1, [0.9, 0.8, 0.7], ""),
         ("test_accuracy", 0.9, [0.9, 0.92, 0.93], ""),
         ("test_accuracy", 0.1, [0.09, 0.12, 0.13], ""),
+        ("test_accuracy", 0.1, [0.13, 0.18], ""),
+        ("test_accuracy", 0.1, [0.1, 0.1, 0.1, 0.1, 0.1, 0.25], "seeds 0, 1, 2, 3, 4 "),
         ("test_accuracy", 0.5, [0.65, 0.5, 0.67], "seed 1 "),
         ("test_accuracy", 0.9, [0.9, 0.89, 0.3], "seed 2 "),
         ("test_loss", 0.69, [0.5, 0.52, 0.69], "seed 2 "),
