@@ -267,7 +267,8 @@ def _format_not_run(result: Result) -> str:
 
 def _format_saved_table(table: Result) -> str:
     header, *body = ([escape_markdown(cell) for cell in row] for row in (table["header"], *table["rows"]))
-    return f"**{escape_markdown(table['title'])}**\n\n" + join_cells(header, body)
+    notes = escape_markdown(" ".join(table.get("notes", ())))
+    return f"**{escape_markdown(table['title'])}**\n\n{join_cells(header, body)}\n\n{notes}".rstrip()
 
 
 def _format_overview(results: Sequence[Mapping[str, Any]]) -> str:
