@@ -187,14 +187,19 @@ def test_each_entry_is_scored_by_a_metric_that_it_reports(tmp_path):
     ]
 
 
-def test_local_training_has_no_server_to_tune_or_to_rank(tmp_path):
+def test_local_training_alone_keeps_the_keys_that_programs_read(tmp_path):
+    found = compare(tmp_path, compare=["local"], tune={"budget": 2})
+    assert [*found.tuning.best_settings_by_method["local"].values] == ["client.lr", "strategy.server_lr"]
+    assert found.table.sampling_variance.tolist() == [0]
+
+
+def test_tables_explain_the_score_and_the_variance_of_local_training(tmp_path):
     found = compare(tmp_path, compare=["fedavg", "local"], tune={"budget": 2})
-    assert [*found.tuning.best_settings_by_method["local"].values] == ["client.lr"]
     answer, paper = build_answer(found), build_paper_table(found)
-    assert [row[answer.header.index("variance")] == "–" for row in answer.rows] == [False, True]
-    assert found.table.sampling_variance.isna().tolist() == [False, True]
     for table in (answer, paper):
-        assert sum(note.startswith("Local: ") and "own models" in note for note in table.notes) == 1
+        (note,) = (note for note in table.notes if note.startswith("Local: "))
+        assert "own models" in note
+        assert "variance" in note
     assert "Local" in paper.appendix.title
 
 

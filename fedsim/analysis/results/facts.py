@@ -10,6 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from hashlib import sha256
 from itertools import product
 from math import inf, isfinite, nan
 
@@ -52,6 +53,12 @@ def _variance_estimate(results: Results, label: str, metric: str) -> Iterator[st
             yield f"the estimate of the variance {assumed}"
         elif "noise" in assumed:
             yield f"the estimate of the variance assumes {assumed}"
+
+
+def _empty_model(results: Results, label: str, metric: str) -> Iterator[str]:
+    for summary in results.summaries[label] if metric == SAMPLING_VARIANCE else ():
+        if "mean" in get_section(summary) and summary.get("params_sha256") == sha256(b"").hexdigest():
+            yield "the variance is 0 only because the clients share no parameters"
 
 
 def _collapsed_seeds(results: Results, label: str, metric: str) -> Iterator[str]:
@@ -146,6 +153,7 @@ CAVEATS = (
     _gossip_start,
     _zero_spectral_gap,
     _variance_estimate,
+    _empty_model,
     _limits_of_tuning,
 )
 

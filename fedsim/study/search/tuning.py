@@ -18,7 +18,6 @@ from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.config.key_aliases import replace_key_aliases, resolve_field_name
 from fedsim.data.plugin import get_split_seed_key
-from fedsim.personal.local import LocalOnly
 from fedsim.scenario import Scenario, hash_input_files, override
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.error_messages import did_you_mean, format_value
@@ -316,8 +315,6 @@ def _choose_grids(
                 skip_reasons[label, key] = FIXED_BY_SETTING
             elif values:
                 grid[key] = _reject_duplicates(request, key, values)
-            elif key == "strategy.server_lr" and isinstance(scenario.personal, LocalOnly) and not request.release:
-                skip_reasons[label, key] = "its clients send no update"
             elif (rate := _get_by_dotted_key(scenario, key)) and is_scenario_valid_with_value(scenario, key, rate / 2):
                 grid[key] = (rate,)
             else:
