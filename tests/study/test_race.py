@@ -48,6 +48,15 @@ def test_a_start_at_chance_finds_the_rates_that_train(power, beyond):
     assert score(search(score)[0], 0) > 0.85
 
 
+@pytest.mark.parametrize("power", [-6, 6])
+@pytest.mark.parametrize("budget", range(7, 13))
+def test_a_small_budget_keeps_no_runs_for_a_race_at_chance(power, budget):
+    def score(point, seed):
+        return max(0.1 - 0.001 * abs(log2(point[0])), 0.9 - 0.4 * abs(log2(point[0] * point[1]) - power))
+
+    assert search(score, budget=budget)[0] == (2.0**power, 1)
+
+
 @pytest.mark.parametrize("budget", [7, 12, 24])
 def test_the_unit_of_a_loss_changes_no_trial(budget):
     def run(unit):

@@ -67,6 +67,9 @@ def propose(space: Space, scores: Scores, budget: int, scale: Scale) -> list[Poi
         room = min(batch, budget - _count_reserved(space, scores, budget) - len(scores))
         neighbors = (point for center in rank_points(scores) for point in list_neighbors(space, center, scores))
         points = take_new(space, scores, _walk(space, scores, scale), room) or take_new(space, scores, neighbors, room)
+        # A race among points that do not learn is wasted, so the walk may use its runs.
+        if not points and len(scores) < budget and scale.measure_progress(scores[rank_points(scores)[0]][0]) < CHANCE:
+            points = take_new(space, scores, _walk(space, scores, scale), 1)
         if points:
             return points
     return _choose_heat(space, scores, budget - len(scores), scale)
