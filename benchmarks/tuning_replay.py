@@ -2,10 +2,11 @@
 
     python -m benchmarks.tuning_replay [--record] [--save]
 
-The protocol was fixed before anything was recorded:
+The protocol of each lattice was fixed before it was recorded:
 
 - The scenarios are those of `benchmarks.tuning`, and an MLP on the README's data. `HELD_OUT` names those that play no
-  part in developing a search.
+  part in developing a search. Each has three further lattices, with the fresh seeds 8 to 31, which were added when
+  the results of seeds 0 to 7 were known.
 - A lattice has both rates at factors of 2, and eight seeds. `--record` adds the runs that a search asks for, so the
   lattice has no edge. It continues after an interruption.
 - A search has 24 runs, and takes the seeds in one of 24 orders. Its choice is judged by the last test accuracy on the
@@ -56,6 +57,7 @@ README_CHANGES = MLP | {
 }
 ALL_SCENARIOS = SCENARIOS | {README: (README_CHANGES, ("fedavg", "fedvarp", "fedstale", "fedau"))}
 SEEDS = range(8)
+PARTS = FRESH, KNOWN, DEVELOPMENT = "held out, fresh seeds", "held out", "development"
 ORDERS = [[(first + stride * k) % 8 for k in SEEDS] for first in SEEDS for stride in (1, 3, 7)]
 UNTRAINED, LAST, LATE, TEST = range(4)
 Powers = tuple[int, int]
@@ -66,12 +68,20 @@ class NotRecordedError(Exception):
 
 
 class Lattice:
-    """The runs of one method in one scenario. A stored row is a seed, two powers of 2 and accuracies per mille."""
+    """The runs of one method in one scenario. A stored row is a seed, two powers of 2 and accuracies per mille.
 
-    def __init__(self, name: str, method: str, stored: dict[str, Any]) -> None:
+    Seeds are counted from `first_seed`.
+    """
+
+    def __init__(self, name: str, method: str, stored: dict[str, Any], first_seed: int = 0) -> None:
         self.name = name
         self.method = method
+        self.first_seed = first_seed
         self.key = f"{name}: {method}"
+        self.part = KNOWN if name in HELD_OUT else DEVELOPMENT
+        if first_seed:
+            self.key += f", from seed {first_seed}"
+            self.part = FRESH
         self.stored = stored
         self.runs = {tuple(row[:3]): row[3:] for row in stored.get(self.key, np.zeros((7, 0))).T.tolist()}
         self.wanted: dict[int, set[Powers]] = defaultdict(set)
@@ -106,7 +116,8 @@ class Lattice:
         strategy = {"name": self.method}
         if (self.name, self.method) == (README, "fedstale"):
             strategy["probabilities"] = "estimated"
-        scenario = from_dict(COMMON | ALL_SCENARIOS[self.name][0] | {"strategy": strategy, "seed": seed})
+        changes = {"strategy": strategy, "seed": self.first_seed + seed}
+        scenario = from_dict(COMMON | ALL_SCENARIOS[self.name][0] | changes)
         origin = scenario.client.lr if self.name == README else 1.0
         rates = [(origin * 2.0**client, scenario.strategy.server_lr * 2.0**server) for client, server in new]
         rows = np.nan_to_num(np.rint(1000 * train_lattice(scenario, rates)), nan=-1)
@@ -132,14 +143,19 @@ class Lattice:
 
 def load_lattices() -> list[Lattice]:
     stored = dict(np.load(RECORDS)) if RECORDS.exists() else {}
-    return [Lattice(name, method, stored) for name, (_, methods) in ALL_SCENARIOS.items() for method in methods]
+    return [
+        Lattice(name, method, stored, first_seed)
+        for name, (_, methods) in ALL_SCENARIOS.items()
+        for method in methods
+        for first_seed in ((0, 8, 16, 24) if name in HELD_OUT else (0,))
+    ]
 
 
 @dataclass(frozen=True)
 class Outcome:
     """One search. `offset` is its start's power of 2, and `gain` its points above the good start."""
 
-    scenario: str
+    part: str
     search: str
     offset: int
     gain: float
@@ -160,7 +176,7 @@ def replay(lattice: Lattice, search: str, offset: int, order: Sequence[int]) -> 
     choice = race.choose(space, scores) if races else pattern.rank_points(scores)[0]
     accuracy = lattice.average(choice, unseen, TEST)
     gain = accuracy - lattice.average(good, unseen, TEST)
-    return Outcome(lattice.name, search, offset, gain, accuracy <= lattice.average(good, unseen, UNTRAINED) + 5)
+    return Outcome(lattice.part, search, offset, gain, accuracy <= lattice.average(good, unseen, UNTRAINED) + 5)
 
 
 def replay_all(lattice: Lattice, *, record: bool = False) -> list[Outcome]:
@@ -187,16 +203,14 @@ def replay_all(lattice: Lattice, *, record: bool = False) -> list[Outcome]:
 
 def tabulate(outcomes: Sequence[Outcome]) -> str:
     rows = []
-    for is_held_out, (start, offset) in product(
-        (True, False), {"good": 0, "64 times less": -6, "64 times more": 6}.items()
-    ):
-        part = [one for one in outcomes if (one.scenario in HELD_OUT) == is_held_out and one.offset == offset]
+    for name, (start, offset) in product(PARTS, {"good": 0, "64 times less": -6, "64 times more": 6}.items()):
+        part = [one for one in outcomes if one.part == name and one.offset == offset]
         if part:
             both = [[one for one in part if one.search == search] for search in ("race", "pattern")]
             means = " / ".join(f"{fmean(one.gain for one in own):+.1f}" for own in both)
             harmed = " / ".join(f"{fmean(one.gain < -3 for one in own):.1%}" for own in both)
             lost = " / ".join(str(sum(one.is_at_chance for one in own)) for own in both)
-            rows.append(["held out" if is_held_out else "development", start, str(len(both[0])), means, harmed, lost])
+            rows.append([name, start, str(len(both[0])), means, harmed, lost])
     header = ["Scenarios", "Start", "Searches", "Points above the good start", "Over 3 points below it", "At chance"]
     return f"{table(header, rows)}\n\nEach cell gives the race, and then the pattern search."
 

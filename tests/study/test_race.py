@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.lattice import train_lattice
 from benchmarks.tuning import COMMON, SCENARIOS, train
-from benchmarks.tuning_replay import HELD_OUT, LAST, README, load_lattices, replay_all
+from benchmarks.tuning_replay import KNOWN, LAST, README, RECORDS, load_lattices, replay_all, tabulate
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.scenario import from_dict
 from fedsim.study.search import race
@@ -119,12 +119,20 @@ def test_on_the_recorded_mlp_no_method_ends_below_its_start_on_average_or_at_cha
 
 
 @pytest.mark.slow
-def test_held_out_race_seldom_spoils_a_good_start_and_leads_over_all_starts():
-    outcomes = [one for lattice in load_lattices() if lattice.name in HELD_OUT for one in replay_all(lattice)]
+def test_on_the_first_held_out_seeds_the_race_seldom_spoils_a_good_start_and_leads_over_all_starts():
+    outcomes = [one for lattice in load_lattices() if lattice.part == KNOWN for one in replay_all(lattice)]
     raced, pattern = ([one for one in outcomes if one.search == name] for name in ("race", "pattern"))
     assert fmean(one.gain < -3 for one in raced if one.offset == 0) <= 0.02
     assert fmean(one.gain for one in raced) >= fmean(one.gain for one in pattern)
     assert not any(one.is_at_chance for one in raced)
+
+
+@pytest.mark.slow
+def test_the_published_table_is_that_of_the_replay():
+    outcomes = [one for lattice in load_lattices() for one in replay_all(lattice)]
+    rows = [line for line in tabulate(outcomes).splitlines() if "%" in line]
+    assert len(rows) == 9
+    assert "\n".join(rows) in RECORDS.with_name("results.md").read_text()
 
 
 @pytest.mark.slow

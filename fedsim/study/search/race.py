@@ -35,7 +35,7 @@ PLATEAU = 0.8
 REACH = COARSE**4
 """How far the walk looks for a first sign of learning."""
 STANDARD_ERRORS = 2.0
-"""By how much a point must beat the start."""
+"""By how much a point must beat the start. A lower bar gains more on average, but spoils more good starts."""
 TIE = 0.01
 """Finalists within this share of the best score are tied, and the shortest step wins."""
 
