@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 
 from fedsim.core.contracts import ParticipationProcess, Vector
+from fedsim.core.rng import Mask
+from fedsim.participation.attackers import ProcessWithAttackers
 from fedsim.participation.client_selection import ClientSamplingProcess
+from fedsim.participation.held_out_clients import ProcessWithoutHeldOutClients
 from fedsim.participation.modulations.config import TimeVaryingParticipation
 from fedsim.participation.processes.all_of import CohortIntersectionProcess
 from fedsim.participation.processes.groups import ClientGroupsProcess
@@ -15,29 +20,57 @@ from fedsim.participation.selector import ProcessWithoutProbabilities, SelectedA
 from fedsim.participation.training_limits import ProcessWithTrainingLimits
 
 
-def find_last_rounds(process: ParticipationProcess) -> Vector:
-    """Return for each client a round after which it is certainly absent, or infinity if none is known."""
+class Departures:
+    """Tells who has left for good: by `leaves_at`, at the end of a trace, or with a spent privacy budget."""
+
+    def __init__(self, process: ParticipationProcess) -> None:
+        self._last_rounds = find_last_rounds(process, tight=True)
+        self._budgets = process if isinstance(process, ProcessWithTrainingLimits) else None
+        self.are_possible = self._budgets is not None or bool(np.isfinite(self._last_rounds).any())
+
+    def find_departed(self, round: int) -> Mask:
+        """Return the clients that are absent from this round on."""
+        departed = self._last_rounds < round
+        return departed if self._budgets is None else departed | self._budgets.find_spent(round)
+
+
+def find_last_rounds(process: ParticipationProcess, *, tight: bool = False) -> Vector:
+    """Return for each client a round after which it is certainly absent, or infinity if none is known.
+
+    Without `tight`, a trace gets a spare round, on which the mail in gossip's checkpoints depends.
+    """
+    find = partial(find_last_rounds, tight=tight)
     last: Vector = np.full(process.num_clients, np.inf)
     match process:
         case ClientGroupsProcess():
             for k, (group, part) in enumerate(zip(process.groups, process.parts, strict=True)):
                 members = process.membership.get_members(k)
-                own = find_last_rounds(part)[members if group.spans_all_clients else slice(None)]
+                own = find(part)[members if group.spans_all_clients else slice(None)]
                 last[members] = np.minimum(own, (group.leaves_at or np.inf) - 1)
         case CohortIntersectionProcess():
-            last = np.min([find_last_rounds(part) for part in process.parts], axis=0)
+            last = np.min([find(part) for part in process.parts], axis=0)
         case CohortListReplayProcess():
             last[~np.isin(np.arange(len(last)), np.concatenate(process.cohorts))] = 0
         case CohortFileReplayProcess():
             last[np.unpackbits(np.bitwise_or.reduce(process.saved.matrix), count=len(last)) == 0] = 0
         case AvailabilityTraceProcess():
-            end_s = process.end_s[process.window_offsets[1:] - 1]
             last[:] = 0
-            last[process.clients] = (
-                np.inf if process.cycle else np.ceil((end_s - process.offset_s) / process.round_s) + 1
-            )
+            last[process.clients] = np.inf if process.cycle else _find_ends_of_trace(process, tight)
         case ClientSamplingProcess() | TimeVaryingParticipation() | SelectedAhead() | ProcessWithoutProbabilities():
-            last = find_last_rounds(process.inner)
-        case ProcessWithTrainingLimits():
-            last = find_last_rounds(process.process)
+            last = find(process.inner)
+        case ProcessWithTrainingLimits() | ProcessWithoutHeldOutClients():
+            last = find(process.process)
+        case ProcessWithAttackers():
+            last = find(process.process)
+            last[process.always_present] = np.inf
+    return last
+
+
+def _find_ends_of_trace(trace: AvailabilityTraceProcess, tight: bool) -> Vector:
+    end_s = trace.end_s[trace.window_offsets[1:] - 1]
+    last: Vector = np.ceil((end_s - trace.offset_s) / trace.round_s) + 1
+    if tight:
+        # The quotient can round either way, so the start times decide, as they do for a cohort.
+        for _ in range(2):
+            last -= trace.offset_s + (last - 1) * trace.round_s >= end_s
     return last

@@ -8,6 +8,7 @@ import numpy as np
 
 from fedsim.core import ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
+from fedsim.core.rng import Mask
 
 
 @dataclass(eq=False)
@@ -38,12 +39,17 @@ class ProcessWithTrainingLimits:
         """The probabilities of clients that have trainings left."""
         return self.process.probabilities
 
-    def cohort(self, round: int) -> Ids:
-        """Return the available clients that have trainings left."""
+    def find_spent(self, round: int) -> Mask:
+        """Return the clients that have no trainings left when a round begins."""
         while self._known_rounds < round - 1:
             self.cohort(self._known_rounds + 1)
+        return self.last_rounds < round
+
+    def cohort(self, round: int) -> Ids:
+        """Return the available clients that have trainings left."""
+        spent = self.find_spent(round)
         available = self.process.cohort(round)
-        cohort = available[self.last_rounds[available] >= round]
+        cohort = available[~spent[available]]
         if round > self._known_rounds:
             self._known_rounds = round
             self._left[cohort] -= 1

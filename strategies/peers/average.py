@@ -23,6 +23,11 @@ class WeightedMean:
 
     kind: Literal["mean"] = "mean"
 
+    @staticmethod
+    def suggest_usage(name: str) -> str:
+        """Return the hint for an unknown name."""
+        return "for another average, name your function of (models, weights), such as ./mine.py:median"
+
 
 @dataclass(frozen=True, kw_only=True)
 class CustomAverage(ABC):

@@ -25,6 +25,15 @@ from fedsim.strategies.gossip import Gossip
 class Merging(Gossip):
     def merge(self, *arguments): ...
 
+class Guessing(Gossip):
+    def average(self, models, weights): ...
+    def topology(self, round, present): ...
+
+class OneWay(Gossip):
+    def get_graph(self, world, round):
+        graph = super().get_graph(world, round)
+        return graph.select_edges(graph.senders < graph.receivers)
+
 class Helping(Merging):
     def start(self, world):
         return self.merge() or super().start(world)
@@ -46,11 +55,30 @@ def load(tmp_path):
 
 @pytest.mark.parametrize(
     ("name", "preset", "uncalled"),
-    [("Merging", None, ["merge"]), ("Helping", None, []), ("Starred", "churn", ["get_graph"]), ("Starred", None, [])],
+    [
+        ("Merging", None, ["merge"]),
+        ("Helping", None, []),
+        ("Starred", "churn", ["get_graph"]),
+        ("Starred", None, []),
+        ("Guessing", "rare", ["average", "topology"]),
+    ],
 )
 def test_override_that_is_not_called_gets_a_warning(name, preset, uncalled, load):
     text = " ".join(map(str, find_warnings(load(name=f"./mine.py:{name}", preset=preset))))
-    assert [method for method in ("merge", "get_graph") if f"{name}.{method}" in text] == uncalled
+    methods = "merge", "get_graph", "average", "topology"
+    assert [method for method in methods if f"no round calls {name}.{method}" in text] == uncalled
+
+
+@pytest.mark.parametrize(("name", "warns"), [("OneWay", True), ("Starred", False)])
+@pytest.mark.usefixtures("load")
+def test_directed_graph_of_a_subclass_gets_a_warning(name, warns, run, caplog):
+    run(CORNERS, {"strategy.name": f"./mine.py:{name}", "strategy.mixing": "uniform"})
+    assert ("directed edges" in caplog.text) == warns
+
+
+def test_unknown_average_points_to_plugins(load):
+    with pytest.raises(ScenarioError, match=r"\.py:"):
+        load(name="gossip", average="median")
 
 
 def test_cutoff_without_balance_gets_a_warning(load):

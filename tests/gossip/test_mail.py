@@ -9,7 +9,10 @@ import fedsim
 from fedsim.clients.gossip.state import load_inbox
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.engine.gossip import loop
-from fedsim.participation.departures import find_last_rounds
+from fedsim.participation.departures import Departures, find_last_rounds
+from fedsim.participation.processes.full import FullParticipationProcess
+from fedsim.participation.processes.trace import Trace
+from fedsim.participation.training_limits import ProcessWithTrainingLimits
 from fedsim.scenario import from_dict
 from tests.combinations.cases import Result, change
 from tests.gossip.test_specification import QUADRATIC
@@ -82,3 +85,18 @@ def test_no_client_is_present_after_its_last_round(participation, tmp_path, monk
         seen[process.cohort(round)] = round
     assert (seen <= last).all()
     np.testing.assert_array_equal(last < 10, seen < 10)
+
+
+@pytest.mark.parametrize(("round_s", "offset_s"), [(0.1, 0), (0.3, 0.1), (0.7, 0), (1, 0)])
+def test_client_has_left_right_after_its_last_round_of_a_trace(round_s, offset_s, tmp_path):
+    file = tmp_path / "trace.csv"
+    file.write_text("client,start_s,end_s\n" + "".join(f"{i},0,{(i + 2) / 10}\n" for i in range(90)))
+    process = Trace(file=str(file), round_s=round_s, offset_s=offset_s, cycle=False).process(EnvironmentInfo(1, 90))
+    departures = Departures(process)
+    for round in range(1, 95):
+        np.testing.assert_array_equal(np.flatnonzero(~departures.find_departed(round)), process.cohort(round))
+
+
+def test_client_with_a_spent_budget_has_left_also_if_no_round_was_drawn():
+    process = ProcessWithTrainingLimits(FullParticipationProcess(3), np.array([2, 3, 1]))
+    assert Departures(process).find_departed(3).tolist() == [True, False, True]

@@ -9,6 +9,8 @@ import fedsim
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.graphs.sampled import Sampled
 from fedsim.scenario import from_dict
+from fedsim.strategies.gossip import Gossip
+from fedsim.strategies.peers import planning
 from tests.clients.fakes import full_except
 from tests.combinations.cases import Result, change
 from tests.gossip import functions
@@ -161,6 +163,28 @@ def test_score_describes_the_clients_that_stay(run, caplog):
     np.testing.assert_array_equal(active.arrays["nodes"], everyone.arrays["nodes"])
     final = active.run.final
     assert min(final["test_accuracy"], final["node_accuracy_min"]) > 0.8 > everyone.run.final["test_accuracy"]
+
+
+def test_end_of_a_trace_counts_as_leaves_at_does(run):
+    Path("trace.csv").write_text(
+        "client,start_s,end_s\n" + "".join(f"{i},0,{99 if i < 8 else 25}\n" for i in range(12))
+    )
+    trace = {"kind": "trace", "file": "trace.csv", "round_s": 10, "cycle": False}
+    traced = run(RARE, {"rounds": 5, "participation": trace})
+    leaving = run(RARE, {"rounds": 5, "participation": {"kind": "full"}, "groups.tail.leaves_at": 4})
+    for metric in ("distance", "objective_tv"):
+        assert traced.read(metric) == leaving.read(metric)
+
+
+def test_balance_multiplies_unequal_client_weights():
+    rule = Gossip(preset="rare")
+    world = EnvironmentInfo(1, 3)
+    state = rule.start(world)
+    for round, cohort in enumerate(map(np.array, ([0], [0, 1], [0, 2], [0, 1, 2])), 1):
+        plan = planning.plan_round(rule, state, world, round, cohort)
+        state, exchange = planning.plan_merge(rule, plan, world, cohort, np.array([0.5, 0.3, 0.2]))
+    # The mean intervals are 1, 2 and 3.
+    np.testing.assert_allclose(exchange.rows.to_dense(3), np.tile([5, 6, 6], (3, 1)) / 17)
 
 
 @pytest.mark.parametrize(("trained", "warns"), [(7, True), (8, False)])

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from fedsim.compat.signatures import list_users_members
 from fedsim.core.contracts import Vector
 from fedsim.engine.gossip.loop import GossipLoop
 from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
@@ -30,6 +31,8 @@ class ReportBias(RoundFeature):
         self.rule = loop.strategy.rule
         self.targets = loop.experiment.population.weights
         self.why_missing = explain_missing_shares(self.rule, len(self.targets))
+        overrides = list_users_members(type(self.rule)).keys() & {"get_graph", "exchange_messages"}
+        self._has_custom_graph = is_users(self.rule.topology) or bool(overrides)
         self._has_custom_directed_edges = False
 
     def start(self, state: RunState[Any]) -> None:
@@ -43,7 +46,7 @@ class ReportBias(RoundFeature):
         follow_work(work, outcome.exchange, outcome.cohort.clients, outcome.steps)
         if (bias := self._compute_bias()) is not None:
             record.values |= self.loop.plugin_metrics.drop_replaced({OBJECTIVE_TV: bias})
-        if is_users(self.rule.topology):
+        if self._has_custom_graph:
             self._has_custom_directed_edges |= has_one_way_edge(outcome.exchange.live)
 
     def describe_clients(self) -> dict[str, Any]:
@@ -60,7 +63,8 @@ class ReportBias(RoundFeature):
     def finish(self) -> None:
         if self._has_custom_directed_edges and (bias := self._compute_bias() or 0.0) > MAX_DIRECTED_BIAS:
             fact = f"the directed edges may favor some clients: {OBJECTIVE_TV} is {bias:.2f}"
-            log.warning("strategy.topology: warning: %s; compare it with a run that uses each edge both ways", fact)
+            remedy = "absences also cause bias, so compare it with a run that uses each edge both ways"
+            log.warning("strategy.topology: warning: %s; %s", fact, remedy)
 
     def summarize(self) -> dict[str, Any]:
         if self.why_missing is not None:

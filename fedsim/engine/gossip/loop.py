@@ -20,7 +20,7 @@ from fedsim.clients.gossip.node import OWN_MODELS
 from fedsim.clients.gossip.state import GossipSettings
 from fedsim.clients.personal.trainer import find_full_model_trainer
 from fedsim.core.codec import VALUE_BYTES
-from fedsim.core.contracts import Ids, Parameters, Vector
+from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.rng import Mask
 from fedsim.engine.gossip.metrics import build_node_vectors, compute_evaluation_metrics, compute_gossip_metrics
 from fedsim.engine.gossip.traffic import (
@@ -36,7 +36,7 @@ from fedsim.engine.round.plugin_metrics import REPLACEABLE, PluginMetrics
 from fedsim.metrics.events import Notice
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION, OBJECTIVE_TV
 from fedsim.metrics.registry import is_built_in_metric
-from fedsim.participation.departures import find_last_rounds
+from fedsim.participation.departures import Departures, find_last_rounds
 from fedsim.participation.simulator import RoundAttendance
 from fedsim.server.gossip import GossipRoundResult, GossipStrategy, decode_replies
 from fedsim.strategies.gossip import GossipState, find_graph, read_option
@@ -83,16 +83,16 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         self.strategy.limit_steps = self.environment.limit_steps
         # The checkpoints of a stored run hold all mail, and must still verify.
         if self.strategy.rule.asynchronous is not None and self.experiment.behaviors.drops_undeliverable_models:
-            self.strategy.last_rounds = self._last_rounds
+            self.strategy.last_rounds = find_last_rounds(self.experiment.process)
 
     @cached_property
-    def _last_rounds(self) -> Vector:
-        return find_last_rounds(self.experiment.process)
+    def _departures(self) -> Departures:
+        return Departures(self.experiment.process)
 
     def find_active(self) -> Mask | None:
         """Return the clients that have trained and have not left for good, if that is known."""
-        progress = self.progress
-        return None if progress.has_trained is None else progress.has_trained & (self._last_rounds >= progress.round)
+        has_trained = self.progress.has_trained
+        return None if has_trained is None else has_trained & ~self._departures.find_departed(self.progress.round)
 
     def find_counted(self) -> Mask:
         """Return the clients whose models count in the mean model."""

@@ -4,14 +4,9 @@ from __future__ import annotations
 
 import logging
 
-import numpy as np
-
 from fedsim.engine.round.feature import RoundFeature, RoundRecord
 from fedsim.engine.round.server_loop import ServerLoop
-from fedsim.participation.attackers import ProcessWithAttackers
-from fedsim.participation.departures import find_last_rounds
-from fedsim.participation.held_out_clients import ProcessWithoutHeldOutClients
-from fedsim.participation.training_limits import ProcessWithTrainingLimits
+from fedsim.participation.departures import Departures
 
 log = logging.getLogger("fedsim")
 
@@ -21,25 +16,16 @@ class WarnOfDepartedClients(RoundFeature):
 
     def __init__(self, loop: ServerLoop) -> None:
         self.loop = loop
-        process = loop.experiment.process
-        self._budgets = process if isinstance(process, ProcessWithTrainingLimits) else None
-        while isinstance(process, ProcessWithTrainingLimits | ProcessWithoutHeldOutClients | ProcessWithAttackers):
-            process = process.process
-        self._last_rounds = find_last_rounds(process)
-        if (attackers := loop.experiment.population.attackers) is not None:
-            self._last_rounds[attackers.always_present] = np.inf
-        self._is_watching = self._budgets is not None or bool(np.isfinite(self._last_rounds).any())
+        self._departures = Departures(loop.experiment.process)
+        self._is_watching = self._departures.are_possible
 
     def after_step(self, record: RoundRecord) -> None:
         if not self._is_watching or record.outcome.update is None:
             return
         totals, server = self.loop.progress.totals, self.loop.experiment.scenario.buffered_server
         # Under a buffered server, availability follows the simulated time.
-        round = record.number if server is None else totals.virtual_s // server.round_s + 1
-        has_left = self._last_rounds < round
-        if self._budgets is not None:
-            has_left |= self._budgets.last_rounds < round
-        is_applied = has_left & (totals.last_seen > 0)
+        round = record.number if server is None else int(totals.virtual_s // server.round_s) + 1
+        is_applied = self._departures.find_departed(round) & (totals.last_seen > 0)
         if (coefficients := record.outcome.coefficients) is not None:
             is_applied &= coefficients.stale is not None and coefficients.stale != 0
         if count := int(is_applied.sum()):

@@ -11,9 +11,11 @@ from fedsim.graphs.sampled import TopologyAmongPresent
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.strategies.gossip import Gossip, list_mean_changes, read_option
 
+_USE_AVERAGE = "to change the merge, give `strategy.average` a function of (models, weights)"
+_USE_TOPOLOGY = "to change the graph, give `strategy.topology` a function of (round, present)"
 _UNCALLED_METHODS = {
-    "merge": "to change the merge, give `strategy.average` a function of (models, weights)",
-    "find_graph": "to change the graph, give `strategy.topology` a function of (round, present)",
+    **dict.fromkeys(("merge", "average", "aggregate"), _USE_AVERAGE),
+    **dict.fromkeys(("find_graph", "topology"), _USE_TOPOLOGY),
     "build_diagnostics": "report your own metrics with `evaluate.hooks`",
 }
 
@@ -53,9 +55,10 @@ def find_ineffective_gossip_options(rule: Gossip) -> ProblemIterator:
     remedies = dict(_UNCALLED_METHODS)
     if isinstance(rule.topology, TopologyAmongPresent):
         cause = f"`topology: {rule.topology.kind}` draws the graph among the present clients"
-        remedies["get_graph"] = f"{cause}; {remedies['find_graph']}, or a fixed kind such as `ring`"
+        remedies["get_graph"] = f"{cause}; {_USE_TOPOLOGY}, or a fixed kind such as `ring`"
     cls = type(rule)
     members = list_users_members(cls)
     for name, remedy in remedies.items():
-        if get_function(members.get(name)) and not find_own_callers(cls, name):
+        member = members.get(name)
+        if get_function(getattr(member, "helper", member)) and not find_own_callers(cls, name):
             yield ("strategy", "name"), f"no round calls {cls.__name__}.{name}; {remedy}"
