@@ -14,6 +14,7 @@ from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.kernels.tracing.tracer import trace_table
 from fedsim.core.behaviors import Behaviors
 from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.plugins.errors import PluginError
 from tests.native.networks import Function, compute_gradient, flatten, open_network
 from tests.native.sequence_networks import draw_sequence_network, swap
 from tests.native.test_layers import assert_tensors_agree
@@ -223,9 +224,9 @@ def test_a_vanishing_gradient_never_becomes_subnormal_and_nan_spreads(kind):
 
 def test_a_token_or_a_label_outside_its_range_is_an_error():
     network, _ = open_network(Net(each_step, batch_first=True), TOKENS, TOKENS % 3)
-    for tokens in (TOKENS - 1, TOKENS + 3, TOKENS + 2**40, TOKENS + 0.5):
-        with pytest.raises(IndexError, match="0 to 8"):
-            network.predict(Batch.from_tensors(tokens))
+    for shift, named in {-1: "negative", 3: "token 9", 2**40: f"token {2**40 + 6}", 0.5: "no integer"}.items():
+        with pytest.raises(PluginError, match=f"0 to 8.*{named}"):
+            network.predict(Batch.from_tensors(TOKENS + shift))
     for labels in (TOKENS % 4, TOKENS % 3 - 1, TOKENS[:, :4] % 3, LABELS):
         with pytest.raises(IndexError):
             compute_gradient(network, Batch.from_tensors(TOKENS, labels))

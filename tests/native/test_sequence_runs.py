@@ -10,7 +10,7 @@ from torch import nn
 import fedsim
 from fedsim.clients.kernels.native.network import Network
 from fedsim.clients.training import Trainer
-from fedsim.core import LocalTrainingConfig, ScenarioError
+from fedsim.core import FedsimError, LocalTrainingConfig, ScenarioError
 from fedsim.core.behaviors import Behaviors
 from fedsim.data import Partitioned
 from fedsim.engine.run.run import execute_run
@@ -119,6 +119,17 @@ def test_ray_and_flower_give_the_same_bits(strategy, run, data, scenario, cluste
     flower = from_dict(scenario | settings | {"engine": {"kind": "flower", "nodes": 2}})
     on_flower = execute_run(flower, out=tmp_path / "flower", flower=SuperNodes(flower, "11"))
     assert on_ray.summary["params_sha256"] == on_flower.summary["params_sha256"] == expected
+
+
+@pytest.mark.parametrize(("array", "row"), [("x", 25), ("x_test", 11)])
+def test_a_token_outside_the_embedding_is_named_in_one_line(array, row, run, data, tmp_path):
+    arrays = dict(np.load(data["last"]["path"]))
+    arrays[array][row, 0] = 41
+    np.savez(tmp_path / "outside.npz", **arrays)
+    outside = data["last"] | {"path": str(tmp_path / "outside.npz")}
+    with pytest.raises(FedsimError, match=r"^[^\n]*token 41[^\n]*$") as error:
+        run(data=outside, **reader())
+    assert error.value.exit_code == 3
 
 
 def attention():

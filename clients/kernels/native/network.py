@@ -23,6 +23,7 @@ from fedsim.clients.kernels.native.lowering import RECURRENT, Program
 from fedsim.clients.kernels.native.memory import Memory, describe_parameters
 from fedsim.clients.kernels.native.structs import Kind, Mode
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
+from fedsim.plugins.errors import PluginError
 
 PASS_EXAMPLES = 256
 """A larger batch is split, unless its examples depend on each other."""
@@ -281,9 +282,7 @@ class Network:
         if not 0 <= batch.first <= len(examples) - batch.size:
             raise IndexError(f"the batch is outside its {len(examples)} examples")
         if self.program.vocabulary and examples.tokens_needed > self.program.vocabulary:
-            raise IndexError(
-                f"a token is outside the embedding, which takes the integers from 0 to {self.program.vocabulary - 1}"
-            )
+            raise _build_token_error(examples.tokens_needed, self.program.vocabulary)
         self._check_size(batch.size)
         memory = self._reserve(batch.size)
         # Loading or sharing a frozen weight may have moved it.
@@ -322,3 +321,10 @@ class Network:
     def _run(self, function: str) -> None:
         assert self.call.weights, "no model is loaded"
         getattr(load_library(), f"fedsim_{function}")(ctypes.byref(self.call))
+
+
+def _build_token_error(needed: float, vocabulary: int) -> PluginError:
+    fact = f"model: its embedding takes the integers from 0 to {vocabulary - 1}, but the data have"
+    if needed > 2**63:
+        return PluginError(f"{fact} a token that is negative or no integer; number the tokens from 0")
+    return PluginError(f"{fact} the token {needed - 1:.0f}; give nn.Embedding a row for every token")

@@ -76,8 +76,10 @@ def check_input_type(work: LocalTrainingConfig, module: nn.Module, *, tokens: bo
     """Raise UnsupportedError unless the inputs are floats, or tokens for an embedding."""
     if tokens and not work.rules.native_sequences:
         raise UnsupportedError("the library took no tokens when the run began")
-    if tokens != bool(count_tokens(module)):
-        raise UnsupportedError("integer inputs need an nn.Embedding, and an nn.Embedding needs integer inputs")
+    if tokens and not count_tokens(module):
+        raise UnsupportedError("integer inputs need an nn.Embedding")
+    if count_tokens(module) and not tokens:
+        raise UnsupportedError("the model has an nn.Embedding, but gets floats; store the tokens as int64")
 
 
 def is_sequence_model(module: nn.Module) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Set
 from inspect import isfunction
+from traceback import walk_tb
 from typing import Any
 
 import torch
@@ -72,7 +73,8 @@ def trace_table(
     except Exception as error:  # Tracing fails with many types of error. A broken module is reported elsewhere.
         if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
             raise
-        if any(map(_packs_sequences, module.modules())):
+        called = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
+        if "pack_padded_sequence" in called or any(map(_packs_sequences, module.modules())):
             raise UnsupportedError("forward packs its sequences with pack_padded_sequence") from error
         if isinstance(error, UnsupportedError):
             raise
