@@ -35,13 +35,16 @@ card:
       Participation in Federated Learning", UAI 2022, arXiv 2207.14130
   ours:
     - >-
-      the paper states neither its learning rate nor the stride between two windows. The card's values are provisional:
-      the paper's largest rate, and LEAF's stride of 1
+      the paper states neither its learning rate nor the stride between two windows. FedAvg alone chose both, on seed 2,
+      by the two rules below, which were fixed beforehand. Both read the test set, so FedAvg's agreement with the paper is
+      no independent test
     - >-
-      before the card gets a result, FedAvg alone is to choose both, on seed 2.
-      The rate is the best of the paper's three largest after 100 rounds at a stride of 5. The stride is the one of
-      1, 5 and 20 whose larger distance from the paper's FedAvg in rounds 100 and 200 is smallest. Both choices read the
-      test set, so FedAvg's agreement in those rounds is no independent test
+      the rate is the best of the paper's three largest after 100 rounds at a stride of 5. The rates 0.1, 0.0316 and 0.01
+      reached 38.2%, 29.6% and 23.5%
+    - >-
+      the stride is the one of 1, 5 and 20 whose larger distance from the paper's FedAvg in rounds 100 and 200 is smallest.
+      The paper has 41.5% and 50.2%. Stride 1 reached 47.3% and 49.5%, stride 5 reached 38.2% and 43.2%, and stride 20
+      reached 28.1% and 34.9%
     - >-
       the clients are the 1,083 roles with at least 120 characters of text in Project Gutenberg's edition; the paper has
       1,089. It states neither its alphabet nor its test set; here they are 83 characters and the last 20% of each role
