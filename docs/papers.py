@@ -34,6 +34,7 @@ FEDVARP = "jhunjhunwala2022-cifar10"
 SOURCES = {
     "flamby-heart": "FLamby",
     FEDVARP: "FedVARP",
+    "jhunjhunwala2022-shakespeare": "FedVARP's Shakespeare",
     "fedstale-carbon-mnist": "FedStale's logs",
     "wang2024-cifar10": "FedAU",
     "tian2024-mnist": "Tian et al.",
@@ -49,6 +50,7 @@ SOURCES = {
 Result = Mapping[str, Any]
 VERDICTS = {"holds": "**holds**", "fails": "**fails**"}
 """The two decided verdicts as the page prints them. Any other verdict is printed as "undecided"."""
+MATCHES = ("met", "within")
 INTRO = """\
 # Paper reproductions
 
@@ -172,14 +174,15 @@ def _format_published(results: Mapping[str, Result]) -> str:
                 groups.setdefault((number["of"], number["metric"]), []).append(number)
         for (entry, metric), numbers in groups.items():
             first = numbers[0]
-            verdicts = dict.fromkeys(number["verdict"] or "no verdict" for number in numbers)
+            verdicts = [_judge(number) for number in numbers]
+            verdicts = verdicts[:1] if len(set(verdicts)) == 1 else verdicts
             is_weak = all(_is_met_by_fedavg(number, result["published"]) for number in numbers)
             rows.append(
                 (
                     source,
                     entry + {"rounds_to_target": ", rounds", "dp_epsilon": ", epsilon"}.get(metric, ""),
                     *(", ".join(_format_value(metric, number[key]) for number in numbers) for key in ("value", "mean")),
-                    ", ".join(verdicts).replace("missed", "**missed**") + " †" * is_weak,
+                    re.sub("missed|outside", r"**\g<0>**", ", ".join(verdicts)) + " †" * is_weak,
                     "at most" if first["at_most"] else _format_value(metric, first["tolerance"]),
                     str(first["seeds"] or "–"),
                     _format_time([run for run in result["runs"] if run["entry"] == entry]),
@@ -190,9 +193,16 @@ def _format_published(results: Mapping[str, Result]) -> str:
     return join_cells(header, rows, ())
 
 
+def _judge(number: Result) -> str:
+    """Return the card's verdict. A single seed gets none, and is only within its tolerance or outside it."""
+    excess = number["mean"] - number["value"]
+    is_close = (excess if number["at_most"] else abs(excess)) <= number["tolerance"]
+    return number["verdict"] or ("within" if is_close else "outside")
+
+
 def _is_met_by_fedavg(number: Result, numbers: Sequence[Result]) -> bool:
     """Return whether another method's met value has FedAvg's result within its tolerance."""
-    if number["of"] == "fedavg" or number["verdict"] != "met":
+    if number["of"] == "fedavg" or _judge(number) not in MATCHES:
         return False
     alike = (other for other in numbers if all(other[key] == number[key] for key in ("metric", "setting", "at")))
     return any(
@@ -205,8 +215,8 @@ def _count_experiments(results: Mapping[str, Result]) -> str:
     met, bounded, missed = [], [], []
     for name, source in SOURCES.items():
         numbers = [number for number in results[name]["published"] if number["tolerance"] is not None]
-        if misses := [number for number in numbers if number["verdict"] != "met"]:
-            missed.append(f"  - {source}: the entry {' and '.join(map(_name_miss, misses))}.\n")
+        if misses := [number for number in numbers if _judge(number) not in MATCHES]:
+            missed.append(f"  - {source}: {_describe_misses(misses, len(numbers))}.\n")
         elif any(not number["at_most"] for number in numbers):
             met.append(source)
         elif numbers:
@@ -217,16 +227,18 @@ def _count_experiments(results: Mapping[str, Result]) -> str:
         "We fixed each tolerance beforehand, mostly at three points of accuracy or less.\n\n"
         f"- {len(met)} experiments match within their tolerances.\n"
         f"- One by {' and '.join(bounded)} passes a weaker test: it needs at most the published number of rounds.\n"
-        f"- In {len(missed)} experiments, one method misses its published accuracy:\n"
+        f"- In {len(missed)} experiments, an accuracy is outside its tolerance:\n"
         f"{''.join(missed)}\n"
         "That page also shows where our curves differ from those of FedVARP's paper."
     )
 
 
-def _name_miss(number: Result) -> str:
-    own, published = (_format_value(number["metric"], number[key]) for key in ("mean", "value"))
-    seeds = ", on one seed" if number["seeds"] == 1 else ""
-    return f"`{number['of']}` ({own}% instead of {published}%{seeds})"
+def _describe_misses(misses: Sequence[Result], total: int) -> str:
+    worst = max(misses, key=lambda number: abs(number["mean"] - number["value"]))
+    own, published = (_format_value(worst["metric"], worst[key]) for key in ("mean", "value"))
+    seeds = ", on one seed" if worst["seeds"] == 1 else ""
+    count = f"{len(misses)} of {total} values; the largest gap is in " if len(misses) > 1 else ""
+    return f"{count}the entry `{worst['of']}` ({own}% instead of {published}%{seeds})"
 
 
 def _format_unpublished(results: Mapping[str, Result]) -> str:

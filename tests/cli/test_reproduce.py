@@ -268,7 +268,13 @@ def test_saved_verdicts_follow_from_the_saved_trials(name):
 
 
 @pytest.mark.parametrize(
-    ("name", "runs"), [("wang2024-cifar10", 7), ("li2022-fashion", 12), ("karimireddy2022-mnist", 12)]
+    ("name", "runs"),
+    [
+        ("wang2024-cifar10", 7),
+        ("li2022-fashion", 12),
+        ("karimireddy2022-mnist", 12),
+        ("jhunjhunwala2022-shakespeare", 3),
+    ],
 )
 def test_saved_card_has_every_entry_and_seed(name, runs):
     saved = json.loads((Path(__file__).parents[2] / f"docs/cards/{name}.json").read_text())
