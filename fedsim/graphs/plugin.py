@@ -20,7 +20,9 @@ from fedsim.plugins.reference import PluginRef
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's function, and return its config class for `strategy.topology`."""
-    function = PluginFunction(extension_point, plugin_ref, ("round", "present"), ("rng", "num_clients"))
+    function = PluginFunction(
+        extension_point, plugin_ref, ("round", "present"), ("rng", "num_clients"), foreign="models"
+    )
 
     def draw_among(self: Any, world: EnvironmentInfo, round: int, present: Ids) -> Graph:
         if len(present) < 2:

@@ -16,10 +16,17 @@ class PluginFunction:
     """A function whose first parameters take the `required` arguments, under any names.
 
     It gets an `optional` argument only if it has a parameter of that name. Its other parameters are its `options`.
+    The name `foreign` among its first parameters shows that it was written for another extension point.
     """
 
     def __init__(
-        self, extension_point: ExtensionPoint, plugin_ref: PluginRef, required: Sequence[str], optional: Sequence[str]
+        self,
+        extension_point: ExtensionPoint,
+        plugin_ref: PluginRef,
+        required: Sequence[str],
+        optional: Sequence[str],
+        *,
+        foreign: str,
     ) -> None:
         if not inspect.isfunction(plugin_ref.target):
             raise build_invalid_plugin_error(extension_point, plugin_ref)
@@ -27,7 +34,7 @@ class PluginFunction:
         names = [one.name for one in signature.parameters.values() if one.kind <= one.POSITIONAL_OR_KEYWORD]
         names = names[: len(required)]
         is_misplaced = any(name in (*required, *optional) and name != required[k] for k, name in enumerate(names))
-        if len(names) < len(required) or is_misplaced:
+        if len(names) < len(required) or is_misplaced or foreign in names:
             text = f"takes {signature}, but fedsim calls it with ({', '.join(required)})"
             raise build_invalid_plugin_error(extension_point, plugin_ref, text)
         self.options, self._supplied = read_plugin_options(extension_point, plugin_ref, without=(*names, *optional))

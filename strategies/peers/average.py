@@ -51,7 +51,9 @@ class CustomAverage(ABC):
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's function, and return its config class."""
-    function = PluginFunction(extension_point, plugin_ref, ("models", "weights"), ("own", "round", "client"))
+    function = PluginFunction(
+        extension_point, plugin_ref, ("models", "weights"), ("own", "round", "client"), foreign="present"
+    )
 
     def compute(self: Any, models: Sequence[Models], weights: Vector, *, own: int, key: tuple[int, int, int]) -> Vector:
         _, round, client = key

@@ -91,7 +91,15 @@ def test_subclass_of_peer_rule_is_sent_to_gossip(load):
         load(name="./mine.py:Bare")
 
 
-@pytest.mark.parametrize(("key", "name"), [("average", ref("swapped")), ("topology", "./mine.py:Starred")])
+@pytest.mark.parametrize(
+    ("key", "name"),
+    [
+        ("average", ref("swapped")),
+        ("average", ref("broadcast")),
+        ("topology", ref("median")),
+        ("topology", "./mine.py:Starred"),
+    ],
+)
 def test_wrong_kind_of_plugin_is_rejected_before_training(key, name, load):
     with pytest.raises(ScenarioError) as error:
         load(name="gossip", **{key: name})
