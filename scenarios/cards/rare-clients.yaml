@@ -35,6 +35,7 @@ compare:
   - {name: Gossip, strategy: {name: gossip, preset: churn, evaluate_nodes: 3}}
   - {name: SCAFFOLD with strength, strategy: {name: scaffold}}
   - {name: FedAWE with clip, strategy: {name: fedawe, clip: 0.5}}
+  - {name: Gossip with balance, strategy: {name: gossip, preset: rare, evaluate_nodes: 3}}
 
 across:
   availability:
@@ -78,6 +79,9 @@ card:
       FedAWE with clip: it has its authors' clip of 0.5, and its search starts from their rates, under this card's
       schedule. Their clients come far more often, with a mean availability of 0.375. Its row was added after the others
       were known, and after single runs on the test seed 11
+    - >-
+      Gossip with balance: it is the preset `rare`, which is in no paper. It is tuned and ranked by the mean model of the
+      clients that have trained. Its row was added after the others were known, and after a pilot on the seeds 1 to 3
   seeds: 10
   intervals: simultaneous
   last: 5
