@@ -214,7 +214,7 @@ def test_added_copy_of_a_baseline_gets_its_row_and_nothing_else_is_trained(shipp
     assert [mine[1], *mine[3:]] == [plain[1], *plain[3:]]
     printed = capsys.readouterr()
     assert "Mine & " in printed.out
-    assert printed.err.index("expected time") < printed.err.index(" left")
+    assert printed.err.index("expected time") < printed.err.index("card's average") < printed.err.index(" left")
     assert printed.out.count("completed  validation accuracy") == printed.out.count("completed  test accuracy") == 2
 
 

@@ -124,6 +124,8 @@ class CardJournal:
         cores = max(1, min(cores, len(missing)))
         expected = f"about {format_duration(rounds * round_s / cores)} on {cores} core{'s' * (cores > 1)}"
         self.report(f"expected time: {expected}, to train {len(missing)} of {len(runs)} runs")
+        if missing:
+            self.report("that is the card's average; a slower method or machine can take several times as long")
 
     def recall(self, run: PlannedRun, job: ExecutableRun) -> RunResult | None:
         """Return a recorded result, one that says "not run", or None if the run must be trained."""
