@@ -16,6 +16,11 @@ from fedsim.analysis.views.chart import AxisOptions, Level, Line, Mark, Plot, la
 TASKS = {"rare-clients": "CIFAR-10", "rare-clients-fashion": "Fashion-MNIST"}
 SERIES = {"rare-clients-length": "", "rare-clients-availability": ""}
 METRICS = {"test_accuracy": "all data", "client_accuracy_p1": "rarest tenth"}
+GOSSIP_METRICS = {
+    "FedAvg": ["test_accuracy"],
+    "Gossip": ["test_accuracy", "node_accuracy_mean"],
+    "Gossip with balance": ["test_accuracy", "node_accuracy_mean"],
+}
 MARKS = {"above": "▲", "below": "▼", "": ""}
 Result = Mapping[str, Any]
 
@@ -81,14 +86,15 @@ def tabulate_gossip(results: Mapping[str, Result]) -> tuple[list[str], list[list
     for name, task in TASKS.items():
         for setting, comparison in results[name]["settings"].items():
             entries = {entry["label"]: entry for entry in comparison["strategies"]}
-            scores = [("FedAvg", "test_accuracy"), ("Gossip", "test_accuracy"), ("Gossip", "node_accuracy_mean")]
-            cells = [f"{fmean(_read_percent(entries[label], metric).values()):.1f}" for label, metric in scores]
             seeds = [run for run in results[name]["runs"] if run["setting"] == setting and run["trial"] is None]
-            for label in ("FedAvg", "Gossip"):
+            accuracies, traffic = [], []
+            for label, metrics in GOSSIP_METRICS.items():
+                means = [fmean(_read_percent(entries[label], metric).values()) for metric in metrics]
+                accuracies.append(" / ".join(f"{mean:.1f}" for mean in means))
                 sent = fmean(run["totals"]["bytes_sent"] for run in seeds if run["entry"] == label)
-                cells.append(f"{sent / 1e9:.1f}")
-            rows.append([f"{task}, {setting}", *cells])
-    return ["", "FedAvg", "gossip's mean model", "clients' own models", "GB sent by FedAvg", "GB sent by gossip"], rows
+                traffic.append(f"{sent / 1e9:.1f}")
+            rows.append([f"{task}, {setting}", *accuracies, " / ".join(traffic)])
+    return ["mean model / own models", "FedAvg", "`churn`", "`rare`", "GB sent by FedAvg / `churn` / `rare`"], rows
 
 
 def draw_differences(columns: list[Column], path: Path) -> None:
@@ -102,7 +108,6 @@ def draw_differences(columns: list[Column], path: Path) -> None:
                 y = labels.index(label) + 0.17 - 0.34 * style
                 marks.append(Line([difference.low, difference.high], [y, y], style=style))
                 marks.append(Line(difference.mean, y, METRICS[metric], style, "os"[style]))
-        plots.append(
-            Plot(column.title, AxisOptions("accuracy over FedAvg's (points)"), label_positions("", labels), marks)
-        )
+        points = AxisOptions("accuracy over FedAvg's (points)", is_count=True)
+        plots.append(Plot(column.title, points, label_positions("", labels), marks))
     path.write_bytes(render_panels_png("", plots, columns=2))

@@ -25,4 +25,4 @@ across:
 card:
   title: Nine equally tuned methods on Fashion-MNIST, when clients are rare
   target: {metric: test_accuracy, value: 0.8}
-  hours: {full: 1.6, quick: 0.04}
+  hours: {full: 2, quick: 0.04}

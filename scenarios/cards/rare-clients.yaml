@@ -106,7 +106,7 @@ card:
     - {says: FedVARP beats FedAvg, of: FedVARP, above: FedAvg}
     - {says: FedStale beats FedAvg, of: FedStale, above: FedAvg}
     - {says: FedAU beats FedAvg, of: FedAU, above: FedAvg}
-  hours: {full: 8.4, quick: 0.11}
+  hours: {full: 9.6, quick: 0.11}
   quick:
     rounds: 16
     client.schedule.rounds: 16

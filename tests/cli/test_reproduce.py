@@ -30,7 +30,7 @@ from tests.data.stand_ins import write_cifar, write_heart_disease
 
 pytestmark = pytest.mark.slow
 
-BENCHMARK_ROWS = 12
+BENCHMARK_ROWS = 13
 CARD = """\
 name: tiny
 seed: 1
@@ -294,7 +294,7 @@ def test_every_method_of_the_benchmark_tunes_its_rates_and_at_most_one_option(na
         assert part.grid.num_trials == 24
         assert len(part.grid.searches) == len(part.scenarios) == BENCHMARK_ROWS
         for label, search in part.grid.searches.items():
-            assert search.keys[:2] == ["client.lr"] + ["strategy.server_lr"] * (label != "Gossip")
+            assert search.keys[:2] == ["client.lr"] + ["strategy.server_lr"] * (not label.startswith("Gossip"))
             assert len(search.keys) <= 3
     assert {(run.scenario.client.clip_norm, run.scenario.rounds) for run in plan.list_runs()} == {(10, 1000)}
 
