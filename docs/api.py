@@ -166,7 +166,9 @@ def _format_docstring(member: Any) -> str:
             parts.append(_format_example(text))
             continue
         entries, prompt, doctest = text.partition("\n\n>>> ")
-        parts.append(f"*{title}*\n\n" + "\n".join(map(_format_entry, re.split(r"\n(?=\S)", entries))))
+        is_prose = title == "Returns" and " : " not in entries
+        items = [entries] if is_prose else re.split(r"\n(?=\S)", entries)
+        parts.append(f"*{title}*\n\n" + "\n".join(map(_format_entry, items)))
         parts.append(_fence_doctests((prompt + doctest).strip()))
     return "\n\n".join(part for part in parts if part)
 

@@ -85,8 +85,8 @@ def strategy(
 
     Returns
     -------
-    A Flower strategy. Call its `start` method in your ServerApp. Gossip returns the mean of all clients' models, and
-    its method `client_arrays(client)` gives each of them.
+    A Flower strategy. Call its `start` method in your ServerApp. Gossip returns the mean model of the clients that
+    `mean_of` selects, and its method `client_arrays(client)` gives each client's own model.
 
     Raises
     ------
