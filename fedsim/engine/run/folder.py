@@ -311,7 +311,7 @@ def _upgrade_run_metadata_from_format_1(metadata: dict[str, Any]) -> dict[str, A
 
 
 # Formats from 3 on need no conversion. Each marks the runs that read and round as one release does.
-RUN_FORMAT = VersionedFormat("run folder", (_upgrade_run_metadata_from_format_1, dict, dict, dict, dict, dict))
+RUN_FORMAT = VersionedFormat("run folder", (_upgrade_run_metadata_from_format_1, dict, dict, dict, dict, dict, dict))
 KERNEL_RULES = 2
 """Marks a run that chooses its PyTorch kernel as release 0.4 does. Later changes follow from the folder's format."""
 METADATA_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
