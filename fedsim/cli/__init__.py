@@ -22,39 +22,55 @@ from fedsim.core import CapacityError, DiskError, FedsimError
 from fedsim.system.signals import Stopped, get_stop_signals
 from fedsim.system.terminal import ControlCharacterEscapingStream
 
-COMMANDS: dict[str, tuple[str, str]] = {
-    "new": ("fedsim.cli.scenario.new:new", "Create a commented scenario file to start from."),
-    "demo": ("fedsim.cli.run.demo:demo", "Run the built-in quickstart scenario."),
-    "validate": ("fedsim.cli.scenario.validate:validate", "Check scenario files and print all errors."),
-    "run": ("fedsim.cli.run.run:run", "Run a scenario and save its results in a folder."),
-    "resume": ("fedsim.cli.run.resume:resume", "Continue a stopped run from its last checkpoint."),
-    "branch": ("fedsim.cli.run.branch:branch", "Start a new run from another's state, with changed settings."),
-    "verify": ("fedsim.cli.study.verify:verify", "Rerun some rounds and check that the results are identical."),
-    "check": ("fedsim.cli.study.check:check", "Run conformance checks on a strategy or another plugin."),
-    "doctor": ("fedsim.cli.study.doctor:doctor", "Test the installation, its GPUs or a Ray cluster."),
-    "compare": ("fedsim.cli.study.compare:compare", "Compare strategies, with paired tests over seeds."),
-    "sweep": ("fedsim.cli.study.sweep:sweep", "Run a grid or a hyperparameter search from `sweep:`."),
-    "phase": ("fedsim.cli.study.phase:phase", "Show which strategy is best across a grid of two settings."),
-    "reproduce": ("fedsim.cli.study.reproduce:reproduce", "Reproduce a paper's experiment and test its claims."),
-    "plan": ("fedsim.cli.study.plan:plan", "Estimate a run's cohort sizes, memory and time."),
-    "data": ("fedsim.cli.scenario.data:data", "Show how the data is partitioned over the clients."),
-    "participation": ("fedsim.cli.scenario.participation:participation", "Show client availability without training."),
-    "schedule": ("fedsim.cli.scenario.schedule:schedule", "Save a scenario's participation schedule."),
-    "profile": ("fedsim.cli.study.profile:profile", "Run a few rounds and show the time of each phase."),
-    "runs": ("fedsim.cli.results.runs:runs", "List the runs in the results database."),
-    "tag": ("fedsim.cli.results.tag:tag", "Add a tag and an optional note to a run."),
-    "delete": ("fedsim.cli.results.delete:delete", "Permanently delete runs from the results database."),
-    "report": ("fedsim.cli.results.report:report", "Write a report of runs as HTML, PNG, PDF or SVG."),
-    "table": ("fedsim.cli.results.table:table", "Tabulate runs as LaTeX, Markdown, CSV or text."),
-    "figure": ("fedsim.cli.results.figure:figure", "Plot metrics against rounds, time, bytes or a setting."),
-    "export": ("fedsim.cli.results.export:export", "Export the metrics of runs as CSV or Parquet."),
-    "serve": ("fedsim.cli.results.serve:serve", "Start the live dashboard and the REST API."),
-    "sync": ("fedsim.cli.results.sync:sync", "Send runs and studies to a service."),
-    "flower-app": ("fedsim.cli.run.flower_app:flower_app", "Run an unmodified Flower app in fedsim."),
-    "list": ("fedsim.cli.scenario.listing:listing", "List the available strategies, datasets, models and more."),
-    "schema": ("fedsim.cli.scenario.schema:schema", "Print the JSON Schema of scenario files, for editors."),
+COMMANDS_BY_TASK = {
+    "Start here": {
+        "demo": ("fedsim.cli.run.demo:demo", "Run the built-in quickstart scenario."),
+        "new": ("fedsim.cli.scenario.new:new", "Create a commented scenario file to start from."),
+        "run": ("fedsim.cli.run.run:run", "Run a scenario and save its results in a folder."),
+        "compare": ("fedsim.cli.study.compare:compare", "Compare strategies, with paired tests over seeds."),
+        "serve": ("fedsim.cli.results.serve:serve", "Start the live dashboard and the REST API."),
+    },
+    "Prepare a scenario": {
+        "validate": ("fedsim.cli.scenario.validate:validate", "Check scenario files and print all errors."),
+        "list": ("fedsim.cli.scenario.listing:listing", "List the available strategies, datasets, models and more."),
+        "data": ("fedsim.cli.scenario.data:data", "Show how the data is partitioned over the clients."),
+        "participation": (
+            "fedsim.cli.scenario.participation:participation",
+            "Show client availability without training.",
+        ),
+        "plan": ("fedsim.cli.study.plan:plan", "Estimate a run's cohort sizes, memory and time."),
+        "schedule": ("fedsim.cli.scenario.schedule:schedule", "Save a scenario's participation schedule."),
+        "schema": ("fedsim.cli.scenario.schema:schema", "Print the JSON Schema of scenario files, for editors."),
+    },
+    "Run more experiments": {
+        "resume": ("fedsim.cli.run.resume:resume", "Continue a stopped run from its last checkpoint."),
+        "branch": ("fedsim.cli.run.branch:branch", "Start a new run from another's state, with changed settings."),
+        "sweep": ("fedsim.cli.study.sweep:sweep", "Run a grid or a hyperparameter search from `sweep:`."),
+        "phase": ("fedsim.cli.study.phase:phase", "Show which strategy is best across a grid of two settings."),
+        "reproduce": ("fedsim.cli.study.reproduce:reproduce", "Reproduce a paper's experiment and test its claims."),
+        "flower-app": ("fedsim.cli.run.flower_app:flower_app", "Run an unmodified Flower app in fedsim."),
+    },
+    "Show results": {
+        "report": ("fedsim.cli.results.report:report", "Write a report of runs as HTML, PNG, PDF or SVG."),
+        "table": ("fedsim.cli.results.table:table", "Tabulate runs as LaTeX, Markdown, CSV or text."),
+        "figure": ("fedsim.cli.results.figure:figure", "Plot metrics against rounds, time, bytes or a setting."),
+        "export": ("fedsim.cli.results.export:export", "Export the metrics of runs as CSV or Parquet."),
+    },
+    "Manage results": {
+        "runs": ("fedsim.cli.results.runs:runs", "List the runs in the results database."),
+        "tag": ("fedsim.cli.results.tag:tag", "Add a tag and an optional note to a run."),
+        "delete": ("fedsim.cli.results.delete:delete", "Permanently delete runs from the results database."),
+        "sync": ("fedsim.cli.results.sync:sync", "Send runs and studies to a service."),
+    },
+    "Test and diagnose": {
+        "doctor": ("fedsim.cli.study.doctor:doctor", "Test the installation, its GPUs or a Ray cluster."),
+        "check": ("fedsim.cli.study.check:check", "Run conformance checks on a strategy or another plugin."),
+        "verify": ("fedsim.cli.study.verify:verify", "Rerun some rounds and check that the results are identical."),
+        "profile": ("fedsim.cli.study.profile:profile", "Run a few rounds and show the time of each phase."),
+    },
 }
-"""For each command, its function as `module:function` and its summary in `fedsim --help`."""
+"""The sections of `fedsim --help`. Each command has its function as `module:function`, and its summary."""
+COMMANDS = {name: entry for section in COMMANDS_BY_TASK.values() for name, entry in section.items()}
 
 INTERRUPTED_EXIT_CODE = 130
 BROKEN_PIPE_EXIT_CODE = 141
@@ -72,6 +88,7 @@ def _print_version(ctx: click.Context, _: click.Parameter, is_requested: bool) -
 
 _commands = LazyCommandGroup(
     COMMANDS,
+    sections=COMMANDS_BY_TASK,
     name="fedsim",
     help="A reproducible federated learning simulator for intermittent client participation.",
     epilog="Run `fedsim COMMAND --help` for a command's options and examples.",

@@ -23,9 +23,10 @@ CommandTable = Mapping[str, tuple[str, str]]
 class LazyCommandGroup(click.Group):
     """A Click command group that imports a command only when needed, given a table of `module:function` names."""
 
-    def __init__(self, table: CommandTable, **options: Any) -> None:
+    def __init__(self, table: CommandTable, sections: Mapping[str, CommandTable] | None = None, **options: Any) -> None:
         super().__init__(**options)
         self.table = table
+        self.sections = sections or {"Commands": table}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of all commands, in the order in which `fedsim --help` lists them."""
@@ -55,10 +56,13 @@ class LazyCommandGroup(click.Group):
         ]
         return [*names, *click.Command.shell_complete(self, ctx, incomplete)]
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the list of commands for `--help`, without importing them."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, text) for name, (_, text) in self.table.items()])
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the commands by task, without importing them, and then the options."""
+        width = max(map(len, self.table))
+        for title, commands in self.sections.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), text) for name, (_, text) in commands.items()])
+        click.Command.format_options(self, ctx, formatter)
 
 
 class _PlainTextHelpCommand(TyperCommand):

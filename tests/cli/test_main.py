@@ -35,6 +35,16 @@ def test_help_names_every_command_in_80_columns(capsys: pytest.CaptureFixture[st
     assert max(map(len, lines)) <= 80
 
 
+def test_help_begins_with_the_commands_that_everyone_needs(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--help"]) == 0
+    parts = [part.splitlines() for part in capsys.readouterr().out.split("\n\n")]
+    *tasks, options = [[line.split()[0] for line in lines] for title, *lines in parts if title.endswith(":")]
+    assert {"new", "run", "compare"} <= set(tasks[0])
+    assert max(map(len, tasks)) < 10
+    assert [name for task in tasks for name in task] == list(COMMANDS)
+    assert "--version" in options
+
+
 def test_the_version_is_the_installed_one(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--version"]) == 0
     assert capsys.readouterr().out == f"fedsim {version('fedsim-lab')}\n"
