@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
-FIRST, BEYOND = (3, 11), (3, 14)
+FIRST, BEYOND = (3, 11), (3, 15)
 """The first supported and the first unsupported Python version. Keep them equal to those in `pyproject.toml`."""
 
 
@@ -16,7 +16,11 @@ def unsupported_reason() -> str | None:
     if not FIRST <= sys.version_info[:2] < BEYOND:
         last = ".".join(map(str, (BEYOND[0], BEYOND[1] - 1)))
         here = ".".join(map(str, sys.version_info[:3]))
-        return f"fedsim needs Python {'.'.join(map(str, FIRST))} to {last}, and this is Python {here}"
+        return (
+            f"fedsim needs Python {'.'.join(map(str, FIRST))} to {last}, and this is Python {here}; get one with "
+            f"`uv python install {last}` or `conda create -n fedsim -c conda-forge python={last} && conda activate "
+            f"fedsim`, and install fedsim again with `python{last}` in place of `python3`"
+        )
     package = os.path.dirname(os.path.abspath(__file__))
     # Without symbolic links, Git writes a file that holds the link's target.
     if os.path.isfile(os.path.join(package, "clients")):

@@ -127,7 +127,7 @@ def test_leftover_ray_processes_are_killed_without_proc(tmp_path: Path, monkeypa
 
 @pytest.mark.parametrize(
     ("attribute", "value", "named"),
-    [("platform", "win32", "WSL"), ("version_info", (3, 10, 4), "3.10.4"), ("version_info", (3, 14, 0), "3.14.0")],
+    [("platform", "win32", "WSL"), ("version_info", (3, 10, 4), "3.10.4"), ("version_info", (3, 15, 0), "3.15.0")],
 )
 def test_unsupported_platform_gives_a_one_line_error(
     attribute: str, value: object, named: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -136,6 +136,7 @@ def test_unsupported_platform_gives_a_one_line_error(
     assert main() == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert named in line
+    assert ("`uv python install 3.14`" in line) == (attribute == "version_info")
     with pytest.raises(ImportError, match=re.escape(line)):
         fedsim.run  # noqa: B018
 
