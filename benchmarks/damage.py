@@ -19,7 +19,7 @@ from pathlib import Path
 
 import fedsim
 from fedsim.cli import main as command
-from fedsim.engine.run.checksums import find_damaged_files
+from fedsim.run_folder.checksums import find_damaged_files
 
 SCENARIO = {
     "name": "damage",

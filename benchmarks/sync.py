@@ -26,7 +26,7 @@ COUNTS = (100, 1_000)
 SCENARIO = {"name": "sync", "rounds": 20, "data": {"dataset": "digits", "clients": 10}, "model": {"name": "linear"}}
 COMMAND = """
 import json, sys, time
-import fedsim.engine.run.folder, fedsim.metrics.sync, fedsim.store.run_folders, fedsim.cli.results.sync
+import fedsim.run_folder.metadata, fedsim.store.sync, fedsim.store.run_folders, fedsim.cli.results.sync
 from fedsim.cli import main
 from fedsim.metrics.peak_rss import peak_rss_bytes
 began, cpu = time.perf_counter(), time.process_time()

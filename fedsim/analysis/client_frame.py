@@ -15,10 +15,10 @@ from fedsim.analysis.frames import choose_results_database, open_database_for_re
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES, PREFIX, ClientScores
-from fedsim.metrics.population_file import read_population
-from fedsim.metrics.run_record import RunRecord, read_run_id
-from fedsim.metrics.summary import read_summary
 from fedsim.metrics.validity import is_measured
+from fedsim.run_folder.formats.population import read_population
+from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.reader import RunRecord, read_run_id
 from fedsim.store.run_folders import read_run_record
 
 log = logging.getLogger("fedsim")

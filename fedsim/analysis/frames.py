@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     import pandas as pd
     from sqlalchemy import URL
 
-    from fedsim.metrics.run_record import RunRecord
+    from fedsim.run_folder.reader import RunRecord
     from fedsim.store.database import RunRow, Store
 
 DEFAULT_DATABASE = "runs/fedsim.db"
@@ -129,15 +129,15 @@ def find_database_with_all_metrics(folder: Path, summary: Mapping[str, Any]) -> 
 
     Returns None if the run has no database, or if some of its metrics are still waiting to be written.
     """
+    from fedsim.core.run_files import SPOOL_FILE
     from fedsim.metrics.output_paths import locate_database_from_summary
-    from fedsim.metrics.spool import SPOOL_FILE
 
     return None if (folder / SPOOL_FILE).exists() else locate_database_from_summary(folder, summary)
 
 
 def load_run(folder: str | Path) -> pd.DataFrame:
     """Return one run's metrics as a long-format DataFrame, from the results database or else from rounds.csv."""
-    from fedsim.metrics.summary import read_summary
+    from fedsim.run_folder.formats.summary import read_summary
 
     return load_runs([RunResult(Path(folder), "", read_summary(folder))])
 
@@ -354,7 +354,7 @@ def _list_runs_in_distant_folder(rows: Sequence[RunRow], ending: str) -> list[Ru
 
 def _read_summaries(folder: Path) -> Iterator[tuple[Path, Mapping[str, Any]]]:
     """Yield the summaries in a folder and its subfolders, each after its folder. Damaged ones are skipped."""
-    from fedsim.metrics.summary import read_summary
+    from fedsim.run_folder.formats.summary import read_summary
 
     for run_folder in (folder, *sorted(path.parent for path in folder.glob("*/summary.json"))):
         with suppress(ScenarioError):

@@ -32,8 +32,8 @@ from fedsim.core.config.input_files import iterate_input_files, resolve_path
 from fedsim.core.contracts import Ids
 from fedsim.core.errors import NoCheckpointError
 from fedsim.core.file_formats import KEY, VersionedFormat
+from fedsim.core.run_files import PARAMS_FILE
 from fedsim.core.state_serialization import Arrays, pack_state, restore_state
-from fedsim.engine.run.folder import METADATA_ERRORS, PARAMS_FILE, RunFolder, describe_scenario_differences
 from fedsim.flower.flat_model import FlatModel
 from fedsim.flower.roster import Roster
 from fedsim.graphs.listed_edges import ListedEdges
@@ -41,6 +41,9 @@ from fedsim.metrics import new_run_id
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.participation.schedules.file import SCHEDULE_FORMAT, write_npz_atomically
 from fedsim.participation.simulator import pack_cohort_bits
+from fedsim.run_folder.metadata import METADATA_ERRORS
+from fedsim.run_folder.previous_run import describe_scenario_differences
+from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, find_parent_container, scenario_hash, to_mapping
 from fedsim.scenario.plugins import find_plugins
 from fedsim.server.base import ServerState

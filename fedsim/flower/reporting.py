@@ -13,9 +13,9 @@ import numpy as np
 from flwr.app import MetricRecord
 
 from fedsim.core.contracts import Parameters, PeerRule
+from fedsim.core.run_files import ROUNDS_FILE, SPOOL_FILE, SUMMARY_FILE
 from fedsim.engine.round.metrics import compute_squared_norm, measure_update_variance
 from fedsim.engine.run.flower_app import APP_METRIC_NAMES
-from fedsim.engine.run.folder import ROUNDS_FILE, SUMMARY_FILE, hash_params
 from fedsim.engine.run.run_description import summarize_timing
 from fedsim.flower.deployment import Deployment
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted
@@ -23,14 +23,14 @@ from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.registry import accept_metric_names
-from fedsim.metrics.rounds_csv import RoundsCsvWriter
 from fedsim.metrics.sampling_summary import summarize_estimates
-from fedsim.metrics.sinks.remote import check_service_token
-from fedsim.metrics.spool import SPOOL_FILE
-from fedsim.metrics.summary import peak_rss_bytes, write_summary
+from fedsim.run_folder.formats.event_log import EventLog
+from fedsim.run_folder.formats.models import hash_params
+from fedsim.run_folder.formats.rounds import RoundsCsvWriter, read_round_events
+from fedsim.run_folder.formats.summary import peak_rss_bytes, write_summary
 from fedsim.server.base import RoundResult
 from fedsim.server.sampling_variance import EstimateSamplingVariance
-from fedsim.store.missing_rounds import read_round_events
+from fedsim.store.service_sink import check_service_token
 from fedsim.store.sink import DatabaseSink
 from fedsim.system.versions import read_package_versions
 
@@ -75,7 +75,7 @@ class Reporter:
         spread = "consensus_distance" if isinstance(scenario.strategy, PeerRule) else "update_variance"
         self._csv = RoundsCsvWriter(path / ROUNDS_FILE, (*COLUMNS, spread))
         self._csv.remove_rounds_after(deployment.rounds)
-        self._recorder = RunEventRecorder(sinks, path)
+        self._recorder = RunEventRecorder(sinks, EventLog(path))
         text = json.dumps(settings["scenario"], indent=1)
         count = deployment.population.num_clients
         self._recorder.emit(RunStarted(**self._description, num_clients=count, rounds=num_rounds, scenario=text))

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from fedsim.core.config.catalog import discover_config_classes
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.errors import ScenarioError
+from fedsim.core.run_files import SERVICE_SPOOL_FILE
 from fedsim.metrics import sinks
 from fedsim.plugins.errors import running_user_code
 from fedsim.plugins.extension_point import (
@@ -126,12 +127,12 @@ class MetricsConfig:
         ScenarioError : the environment variable with the service's access token is not set, or a required package is
             not installed.
         """
-        from fedsim.metrics.sinks import remote
+        from fedsim.store.service_sink import HttpSink, read_access_token
 
         opened = [sink.open(run_folder) for sink in self.sinks]
         if self.service is not None:
-            token = remote.read_access_token(self.token_env)
-            opened.append(remote.HttpSink(self.service, run_folder / remote.SERVICE_SPOOL_FILE, token=token))
+            token = read_access_token(self.token_env)
+            opened.append(HttpSink(self.service, run_folder / SERVICE_SPOOL_FILE, token=token))
         return opened
 
     if TYPE_CHECKING:  # Names of release 0.2.

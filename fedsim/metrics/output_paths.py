@@ -14,9 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedsim.core.config.input_files import resolve_path
-
-RUN_INFO_FILE = ".run.json"
-"""The file in a run folder that records what is being run and where it was started."""
+from fedsim.core.run_files import METADATA_FILE
 
 
 class OriginalRunPaths(NamedTuple):
@@ -36,7 +34,7 @@ class OriginalRunPaths(NamedTuple):
         folder that is moved afterward. For such a run, pass the final location as `home` to use it as the run folder.
         """
         try:
-            working, run = json.loads((run_folder / RUN_INFO_FILE).read_text(encoding="utf-8"))["began"]
+            working, run = json.loads((run_folder / METADATA_FILE).read_text(encoding="utf-8"))["began"]
             return cls(str(working), str(run))
         except (OSError, ValueError, KeyError, TypeError, RecursionError):
             return cls(os.getcwd(), os.path.abspath(home or run_folder))

@@ -12,9 +12,8 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from pathlib import Path
+from typing import Protocol
 
-from fedsim.metrics.event_log import EventLog
 from fedsim.metrics.events import Evaluated, Event, RolledBack, RoundDone
 from fedsim.metrics.registry import check_metrics_registered
 from fedsim.metrics.sinks.base import Sink
@@ -26,14 +25,21 @@ MAX_BATCH_EVENTS = 2000
 """A batch is written early when it reaches this many events."""
 
 
+class Log(Protocol):
+    """Gets each event before any sink does."""
+
+    def append(self, event: Event) -> None: ...
+
+    def flush_to_disk(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
 class RunEventRecorder:
-    """Delivers a run's events to its sinks, such as the database. Use it as a context manager, or call `close`.
+    """Delivers a run's events to its sinks, such as the database. Use it as a context manager, or call `close`."""
 
-    With a `folder`, it also keeps the run's log there.
-    """
-
-    def __init__(self, sinks: Sequence[Sink], folder: Path | None = None) -> None:
-        self._log = None if folder is None else EventLog(folder)
+    def __init__(self, sinks: Sequence[Sink], log: Log | None = None) -> None:
+        self._log = log
         self._threads = [_SinkThread(sink) for sink in sinks]
         self._known: set[str] = set()
 

@@ -25,8 +25,6 @@ from fedsim.system.process_resources import lock_file
 
 log = logging.getLogger(__name__)
 
-SPOOL_FILE = "spool.jsonl"
-"""Name of the spool inside a run folder."""
 SPOOL_FORMAT = VersionedFormat("spool")
 HEADER_START = b'{"spool":'
 """The bytes that a spool file starts with. The format version follows them."""

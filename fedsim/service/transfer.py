@@ -17,7 +17,6 @@ from fedsim.metrics.event_json import event_to_dict, to_json_types
 from fedsim.metrics.events import Notice
 from fedsim.metrics.passwords import hide_event_passwords, hide_nested_passwords
 from fedsim.metrics.service_client import RECEIPT_HEADER
-from fedsim.metrics.sync import PLAN_FILE, find_plan
 from fedsim.service.api import Name, RoundNumber, ServiceState
 from fedsim.service.errors import API_ERRORS, CONFLICT_ERROR, FORBIDDEN_ERROR, NOT_FOUND_ERROR
 from fedsim.service.run_event_schemas import MAX_NAME_LENGTH, Count, EventBatch, LongText, RunId
@@ -28,6 +27,7 @@ from fedsim.store.export import VectorForm, find_next_round, read_rounds
 from fedsim.store.liveness import record_heartbeat
 from fedsim.store.receipts import MissingEventsError, check_receipt, issue_receipt
 from fedsim.store.run_ownership import RunOwnershipError, check_run_ownership, record_run_ownership
+from fedsim.store.sync import PLAN_FILE, find_plan
 
 ROUNDS_PER_PAGE = 1_000
 _PLAN_ENTRY = TypeAdapter(PlanEntry)

@@ -7,6 +7,7 @@ database.
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Sequence
 from functools import lru_cache
@@ -17,20 +18,16 @@ from sqlalchemy import URL
 from sqlalchemy.exc import DBAPIError, OperationalError
 
 from fedsim.core.errors import ScenarioError
-from fedsim.metrics.events import RoundDone
-from fedsim.metrics.rounds_csv import read_rows
+from fedsim.core.run_files import (
+    ROUNDS_FILE,
+)
+from fedsim.metrics.events import RoundDone, RunEnded, RunStarted
+from fedsim.metrics.passwords import hide_passwords
+from fedsim.run_folder.reader import read_folder
 from fedsim.store.database import Store
 from fedsim.store.schema import StoreError
 
-
-def read_round_events(run: str, path: Path) -> list[RoundDone]:
-    """Read a rounds.csv file, and return one `RoundDone` event per row."""
-    rows = read_rows(path)
-    names = [name for name in (rows[0] if rows else ()) if name != "round"]
-    return [
-        RoundDone(run=run, round=int(row["round"]), values={name: float(row[name]) for name in names if row[name]})
-        for row in rows
-    ]
+log = logging.getLogger(__name__)
 
 
 def find_missing_rounds(address: str | Path | URL, run: str, rounds: Sequence[RoundDone]) -> list[RoundDone] | None:
@@ -63,3 +60,39 @@ def _get_cached_database(address: str | Path | URL, thread: int) -> Store:
     """
     with Store(address, create=False) as store:
         return store
+
+
+def format_database_gap_warning(store: str | Path, count: int) -> str:
+    """Return the warning for a database that has lost some rounds of a run."""
+    return (
+        f"the database {hide_passwords(str(store))} had lost {count} rounds (removed, damaged or replaced?); "
+        "they were restored from the run's folder"
+    )
+
+
+def resend_rounds_to_database(
+    store: str, started: RunStarted, rounds: Sequence[RoundDone], ended: RunEnded, *, rewrite_all: bool = False
+) -> int:
+    """Write the rounds of a finished run that are missing from the metrics database, and return their number.
+
+    A warning reports the missing rounds. With `rewrite_all`, all rounds are written and there is no warning. This
+    option is for a run whose results were replaced by a backup of its earlier results.
+    """
+    missing = rounds if rewrite_all or not rounds else find_missing_rounds(store, started.run, rounds)
+    if not missing:
+        return 0
+    try:
+        record = read_folder(Path(started.folder))
+        with Store(store) as database:
+            database.write([started, *record.describe_rounds(record.values), *record.notices.values(), ended])
+        if record.missing and not rewrite_all:
+            log.warning("%s lacks %s", started.folder, "; ".join(record.missing))
+    except Exception as error:  # No database error should fail a finished run.
+        rows = Path(started.folder) / ROUNDS_FILE
+        log.warning(
+            "the database %s lacks %d rounds of %s and cannot be written (%s)", store, len(missing), rows, error
+        )
+    else:
+        if not rewrite_all:
+            log.warning("%s", format_database_gap_warning(store, len(missing)))
+    return len(missing)

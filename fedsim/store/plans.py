@@ -8,11 +8,11 @@ from hashlib import sha256
 
 from sqlalchemy import Connection, delete, func, select
 
-from fedsim.metrics.sync import hash_plan
 from fedsim.store import schema
 from fedsim.store.database import RunRow, Store
 from fedsim.store.event_writer import build_upsert, sanitize_text
 from fedsim.store.run_ownership import ANONYMOUS_SENDER
+from fedsim.store.sync import hash_plan
 
 _PLANS, _SENDERS = schema.plans.c, schema.senders.c
 

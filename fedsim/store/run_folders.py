@@ -14,8 +14,8 @@ from sqlalchemy.exc import SQLAlchemyError
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.events import Event, Notice, RunStarted
 from fedsim.metrics.output_paths import locate_database_from_summary, resolve_run_database_address
-from fedsim.metrics.run_record import RunRecord, read_folder, read_run_id, read_settings
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.reader import RunRecord, read_folder, read_run_id, read_settings
 from fedsim.store import schema
 from fedsim.store.database import Store
 from fedsim.store.export import read_rounds

@@ -27,12 +27,12 @@ from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric
-from fedsim.metrics.sinks.remote import send_study_plan
 from fedsim.models.lora import find_lora
 from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_mapping
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.scenario import Setting
+from fedsim.store.service_sink import send_study_plan
 from fedsim.study.cards.progress import Progress
 from fedsim.study.client_weights import note_equal_client_weights
 from fedsim.study.compared_methods import name_entries

@@ -20,14 +20,21 @@ from sqlalchemy.exc import SQLAlchemyError
 from fedsim.analysis.frames import open_database_for_reading
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import FedsimError
-from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER, MANIFEST_FILE
-from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums, find_damaged_files
-from fedsim.engine.run.folder import LOCK_FILE, METADATA_ERRORS, METADATA_FILE, SCENARIO_FILE, SUMMARY_FILE, RunMetadata
+from fedsim.core.run_files import (
+    CHECKPOINT_FOLDER,
+    LOCK_FILE,
+    MANIFEST_FILE,
+    METADATA_FILE,
+    SCENARIO_FILE,
+    SPOOL_FILE,
+    SUMMARY_FILE,
+)
 from fedsim.metrics.database_address import hide_password
 from fedsim.metrics.events import new_run_id
 from fedsim.metrics.output_paths import resolve_run_database_address
-from fedsim.metrics.spool import SPOOL_FILE
-from fedsim.metrics.summary import write_summary
+from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums, find_damaged_files
+from fedsim.run_folder.formats.summary import write_summary
+from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 from fedsim.scenario import Scenario, dump, scenario_hash, to_mapping
 from fedsim.store.copying import copy_run_rows, find_folders_by_scenario_hash
 from fedsim.store.database import Store

@@ -30,9 +30,9 @@ from fedsim.analysis.views.phase import format_axis_value
 from fedsim.core import DiskError, Problem, ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.contracts import Vector
+from fedsim.core.run_files import SPOOL_FILE
 from fedsim.engine.experiment import build_experiment
 from fedsim.metrics.output_paths import locate_database_from_summary
-from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.participation.processes.full import Full
 from fedsim.scenario import STUDY_SECTIONS, Scenario, override, slugify
 from fedsim.scenario.lost_values import warn_of_lost_values

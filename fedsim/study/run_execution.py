@@ -26,22 +26,14 @@ from fedsim.core.config.input_files import (
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.file_formats import KEY, NewerFormatError, VersionedFormat
-from fedsim.engine.branch.point import BRANCH_FILE
+from fedsim.core.run_files import BRANCH_FILE, LOCK_FILE, SCENARIO_FILE, SPOOL_FILE
 from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
-from fedsim.engine.run.folder import (
-    LOCK_FILE,
-    METADATA_ERRORS,
-    SCENARIO_FILE,
-    FrozenWeightsHash,
-    RunFolder,
-    RunMetadata,
-    wait_for_folder_locks,
-)
 from fedsim.engine.run.node_count import choose_node_count
-from fedsim.metrics.spool import SPOOL_FILE
-from fedsim.metrics.summary import read_summary
 from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
+from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.metadata import METADATA_ERRORS, FrozenWeightsHash, RunMetadata
+from fedsim.run_folder.writer import RunFolder, wait_for_folder_locks
 from fedsim.scenario import (
     AutoEngine,
     MultiprocessEngine,

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Protocol
 
 from fedsim.analysis.run_result import RunResult
-from fedsim.metrics.sinks.remote import check_service_token
 from fedsim.scenario.sections import get_requested_device
+from fedsim.store.service_sink import check_service_token
 from fedsim.study.cards.progress import Progress
 from fedsim.study.copied_runs import copy_finished_runs
 from fedsim.study.forking import count_worker_processes

@@ -58,7 +58,7 @@ def check_choices_repeat(scenario: Scenario) -> Verdict:
 
 
 def _select(scenario: Scenario) -> list[list[int]]:
-    from fedsim.engine.run.folder import COHORTS_FILE
+    from fedsim.core.run_files import COHORTS_FILE
     from fedsim.engine.run.run import execute_run
     from fedsim.engine.run.temporary_folder import temporary_run_folder
 

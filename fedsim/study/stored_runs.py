@@ -16,8 +16,9 @@ from fedsim.analysis.results.methods import name_run_folder
 from fedsim.core.behaviors import is_earlier_format
 from fedsim.core.config.input_files import DOWNLOAD_PREFIX, HashedInputFile, describe_input_changes
 from fedsim.core.config.serialization import matches_stored_config
-from fedsim.engine.run.folder import METADATA_ERRORS, METADATA_FILE, RunMetadata
+from fedsim.core.run_files import METADATA_FILE
 from fedsim.engine.run.node_count import use_node_count_of_cpu
+from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 from fedsim.scenario import STUDY_SECTIONS, Scenario, scenario_hash, slugify
 
 UNHASHED_SECTIONS = STUDY_SECTIONS | {"name", "metrics", "folder"}

@@ -24,29 +24,30 @@ from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.file_formats import NewerFormatError
-from fedsim.core.state_serialization import OUTLINE
-from fedsim.engine.checkpoint import storage as checkpoint
-from fedsim.engine.checkpoint.location import locate_checkpoints
-from fedsim.engine.checkpoint.storage import VerifiedCheckpoint
-from fedsim.engine.experiment import build_experiment
-from fedsim.engine.experiment.warnings import list_stored_run_warnings
-from fedsim.engine.run.checksums import are_checksums_current, find_damaged_files
-from fedsim.engine.run.folder import (
+from fedsim.core.run_files import (
+    CHECKPOINT_FOLDER,
     CLIENT_MODELS_FILE,
     METADATA_FILE,
     PARAMS_FILE,
     ROUNDS_FILE,
     SCENARIO_FILE,
     SUMMARY_FILE,
-    RunFolder,
-    read_previous_run,
 )
+from fedsim.core.state_serialization import OUTLINE
+from fedsim.engine.checkpoint import storage as checkpoint
+from fedsim.engine.checkpoint.location import locate_checkpoints
+from fedsim.engine.checkpoint.storage import VerifiedCheckpoint
+from fedsim.engine.experiment import build_experiment
+from fedsim.engine.experiment.warnings import list_stored_run_warnings
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.session import RunSession
 from fedsim.engine.run.temporary_folder import temporary_run_folder
 from fedsim.metrics.registry import get_metric_definition
-from fedsim.metrics.rounds_csv import count_complete_rounds, read_rows
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.checksums import are_checksums_current, find_damaged_files
+from fedsim.run_folder.formats.rounds import count_complete_rounds, read_rows
+from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.previous_run import read_previous_run
+from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import CheckpointConfig, Scenario
 from fedsim.scenario.numerical_fixes import list_corrected_counts
 from fedsim.scenario.sections import requires_deterministic_gpu_kernels
@@ -260,7 +261,7 @@ def _compare_original_and_repeat(
         compared.append("server and client state")
         run = summary["run"]
         repeated = checkpoint.verify_checkpoint(
-            out / checkpoint.CHECKPOINT_FOLDER / checkpoint.format_checkpoint_folder_name(last.round),
+            out / CHECKPOINT_FOLDER / checkpoint.format_checkpoint_folder_name(last.round),
             run,
             summary["scenario_hash"],
         )

@@ -15,11 +15,13 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.contracts import Parameters
+from fedsim.core.run_files import SCALARS
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.round.traffic import record_traffic
-from fedsim.engine.run.folder import hash_params, read_previous_run
-from fedsim.metrics.scalars_csv import SCALARS, read_scalars_sent_by_clients
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.formats.models import hash_params
+from fedsim.run_folder.formats.scalars import read_scalars_sent_by_clients
+from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.previous_run import read_previous_run
 from fedsim.study.verify import ReproducibilityCheckResult, SavedRunState
 
 

@@ -7,6 +7,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from hashlib import file_digest
 from operator import methodcaller
 from pathlib import Path
 from typing import BinaryIO
@@ -150,3 +151,9 @@ def remove_temporary_files(folder: str | Path) -> list[Path]:
         else:
             item.unlink(missing_ok=True)
     return leftovers
+
+
+def hash_file(path: str | Path) -> str:
+    """Return the SHA-256 hash of a file's content, in hexadecimal."""
+    with open(path, "rb") as file:
+        return file_digest(file, "sha256").hexdigest()

@@ -12,8 +12,8 @@ import pytest
 import fedsim
 from fedsim.clients.works.zeroth_order import ZerothOrderWork
 from fedsim.core import ScenarioError
+from fedsim.core.run_files import SCALARS
 from fedsim.engine.experiment.build_from_scenario import build_experiment
-from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.scenario import from_dict
 from fedsim.study.conformance import check
 from fedsim.study.zeroth_order_replay import replay

@@ -10,7 +10,7 @@ import yaml
 
 import fedsim
 from fedsim.core import ClusterLostError, ScenarioError
-from fedsim.engine.run.folder import read_previous_run
+from fedsim.run_folder.previous_run import read_previous_run
 
 SCENARIO = {
     "name": "moved",

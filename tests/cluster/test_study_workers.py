@@ -18,8 +18,8 @@ import pytest
 
 import fedsim
 from fedsim.core.errors import DiskError
-from fedsim.engine.run.checksums import find_damaged_files
 from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.checksums import find_damaged_files
 from fedsim.scenario import RayEngine
 from fedsim.study.cluster import dispatch, pool
 from fedsim.study.sweep import sweep

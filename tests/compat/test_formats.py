@@ -23,8 +23,8 @@ from fedsim.cli import main
 from fedsim.core.file_formats import NewerFormatError, VersionedFormat
 from fedsim.core.state_serialization import OUTLINE, pack_state, restore_state
 from fedsim.engine.checkpoint.storage import CHECKPOINT_FORMAT
-from fedsim.engine.run.folder import RUN_FORMAT, RunMetadata
 from fedsim.metrics.spool import UndeliveredEventFile
+from fedsim.run_folder.metadata import RUN_FORMAT, RunMetadata
 
 Unpack = Callable[[str], Path]
 

@@ -13,7 +13,7 @@ import pytest
 import fedsim
 from fedsim.analysis.cards.files import read_card_json
 from fedsim.cli import main
-from fedsim.engine.run.folder import RunMetadata
+from fedsim.run_folder.metadata import RunMetadata
 from tests.compat.freeze import RELEASES
 
 pytestmark = pytest.mark.slow

@@ -12,8 +12,8 @@ import fedsim
 from fedsim.clients.kernels import factory, kernel_selection
 from fedsim.clients.kernels.convnets import convolution
 from fedsim.core.behaviors import KERNELS_OF_0_3
-from fedsim.engine.run import session
-from fedsim.engine.run.folder import write_run_metadata
+from fedsim.engine.run import outputs
+from fedsim.run_folder.metadata import write_run_metadata
 from fedsim.study.verify import verify
 
 NETS = Path(__file__).parents[1] / "clients" / "conv_nets.py"
@@ -87,7 +87,7 @@ def test_a_resumed_run_keeps_its_kernel(case, base, tmp_path, monkeypatch):
     tuned, tuned_half = run_both("tuned")
     with monkeypatch.context() as earlier:  # Earlier versions had no tuned kernels, and recorded no kernel.
         earlier.setattr(factory, "choose_convolution_kernel", lambda choice, *_: choice)
-        earlier.setattr(session, "write_run_metadata", write_metadata_without_kernel)
+        earlier.setattr(outputs, "write_run_metadata", write_metadata_without_kernel)
         stored, stored_half = run_both("stored")
     assert stored.summary["scenario_hash"] == tuned.summary["scenario_hash"]
     assert stored.summary["params_sha256"] != tuned.summary["params_sha256"]
@@ -119,7 +119,7 @@ def test_a_run_from_before_the_tuned_batch_norm_keeps_its_bits(name, base, tmp_p
             for function in ("trace_module_into_layer_sequence", "find_convolution_speedups"):
                 earlier.setattr(owner, function, force_earlier(getattr(owner, function)))
         earlier.setattr(convolution, "fold_module", lambda module, _: module)
-        earlier.setattr(session, "write_run_metadata", write_metadata_without_rules)
+        earlier.setattr(outputs, "write_run_metadata", write_metadata_without_rules)
         whole = fedsim.run(scenario, out=tmp_path / "whole")
         half = fedsim.run(scenario, out=tmp_path / "half", rounds=2)
     assert read_result(fedsim.resume(half.folder, rounds=4)) == read_result(whole)

@@ -13,7 +13,7 @@ from torch import nn
 
 import fedsim
 from fedsim.cli import main
-from fedsim.engine.run.folder import METADATA_FILE
+from fedsim.core.run_files import METADATA_FILE
 from fedsim.models.modules.building import build_parameter_layout
 from fedsim.models.modules.frozen_weight_hash import compute_frozen_weights_sha256
 from tests.engine.matrix import full_except

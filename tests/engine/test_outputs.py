@@ -14,7 +14,7 @@ import pytest
 
 import fedsim
 from fedsim.core import DiskError, LockedError, ScenarioError
-from fedsim.engine.run.folder import RunFolder
+from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import load, scenario_hash
 from fedsim.system.process_resources import lock_file
 
@@ -170,7 +170,7 @@ def test_lock_released_during_acquisition_goes_to_next_owner(tmp_path: Path, mon
             before.pop().release()
         lock_file(file)
 
-    monkeypatch.setattr("fedsim.engine.run.folder.lock_file", late)
+    monkeypatch.setattr("fedsim.run_folder.writer.lock_file", late)
     held = RunFolder(tmp_path)
     held.check_lock_held()
     with pytest.raises(LockedError, match=rf"\b{os.getpid()}\b") as caught:

@@ -16,8 +16,8 @@ from benchmarks.damage import SCENARIO, damaged
 from fedsim.api import read
 from fedsim.cli import main
 from fedsim.core import DiskError, LockedError, ScenarioError
-from fedsim.engine.run.checksums import find_damaged_files
 from fedsim.engine.run.run import execute_run
+from fedsim.run_folder.checksums import find_damaged_files
 from fedsim.store.database import Store
 
 pytestmark = pytest.mark.faults

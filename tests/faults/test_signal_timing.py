@@ -20,7 +20,8 @@ import pytest
 from fedsim.analysis.run_result import RunResult
 from fedsim.backends.processes.hosts import WorkerProcessPool
 from fedsim.backends.worker_pool_grid import WorkerPoolGrid
-from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER, list_checkpoints
+from fedsim.core.run_files import CHECKPOINT_FOLDER
+from fedsim.engine.checkpoint.storage import list_checkpoints
 from fedsim.engine.round import pausable_training
 from fedsim.engine.round.pausable_training import Suspendable
 from fedsim.engine.round.server_loop import ServerLoop
@@ -28,6 +29,7 @@ from fedsim.engine.run import session
 from fedsim.engine.run.run import execute_run, open_new_run, resume
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics.summary import read_summary
+from fedsim.run_folder import writer
 from fedsim.scenario import from_dict
 from fedsim.study import batched_runs
 from fedsim.study.lanes import execute_runs_in_shared_batches
@@ -121,7 +123,7 @@ def test_signal_at_any_point_of_run_loop_saves_checkpoint(
     [
         ("serial", session, "peak_rss_bytes"),
         ("processes", WorkerProcessPool, "close"),
-        ("serial", session, "write_summary"),
+        ("serial", writer, "write_summary"),
     ],
 )
 @pytest.mark.usefixtures("quick_hosts")

@@ -15,8 +15,8 @@ import fedsim
 from fedsim.api import read
 from fedsim.core import ClientError, ScenarioError
 from fedsim.engine.experiment import build_experiment
-from fedsim.engine.run.folder import hash_params
 from fedsim.engine.run.run import execute_run, resume
+from fedsim.run_folder.formats.models import hash_params
 from tests.engine.matrix import full_except
 
 pytestmark = pytest.mark.slow

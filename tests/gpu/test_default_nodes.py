@@ -12,7 +12,7 @@ import fedsim
 from benchmarks.gpu_overhead import CNN
 from fedsim.cli import main
 from fedsim.core.behaviors import FORMATS
-from fedsim.engine.run.folder import METADATA_FILE
+from fedsim.core.run_files import METADATA_FILE
 from fedsim.engine.run.node_count import choose_node_count
 from fedsim.scenario import from_dict, load, override, scenario_hash
 from fedsim.study import workers

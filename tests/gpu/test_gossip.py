@@ -11,7 +11,7 @@ import fedsim
 from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.clients.gossip.arithmetic import Arithmetic, GpuArithmetic
 from fedsim.core.behaviors import FORMATS
-from fedsim.engine.run.folder import METADATA_FILE
+from fedsim.core.run_files import METADATA_FILE
 from fedsim.strategies.peers.model_averaging import ModelAveragingInputs, ParameterTensorSlices
 from fedsim.study.verify import verify
 from tests.clients.fakes import full_except

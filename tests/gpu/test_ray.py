@@ -7,7 +7,7 @@ import torch
 
 import fedsim
 from fedsim.core import CapacityError
-from fedsim.engine.run.folder import RunMetadata
+from fedsim.run_folder.metadata import RunMetadata
 from tests.gpu.scenarios import own, parameters, run, scenario
 
 pytestmark = pytest.mark.ray

@@ -11,7 +11,7 @@ from fedsim.analysis.frames import COLUMNS, load, load_run, load_runs, read_roun
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
 from fedsim.metrics import list_csv_columns
-from fedsim.metrics.rounds_csv import RoundsCsvWriter
+from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 from fedsim.store.database import Store
 from tests.metrics.conftest import done, started
 

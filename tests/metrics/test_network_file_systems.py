@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from fedsim.core import ScenarioError
-from fedsim.metrics.spool import SPOOL_FILE, UndeliveredEventFile
+from fedsim.core.run_files import SPOOL_FILE
+from fedsim.metrics.spool import UndeliveredEventFile
 from fedsim.store.database import Store
 from fedsim.store.sink import DatabaseSink, write_spool_file_to_database
 from fedsim.store.sqlalchemy_engines import JOURNAL_VARIABLE

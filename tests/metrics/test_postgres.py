@@ -15,7 +15,7 @@ import pytest
 from sqlalchemy import make_url
 
 from fedsim.core import ScenarioError
-from fedsim.metrics.spool import SPOOL_FILE
+from fedsim.core.run_files import SPOOL_FILE
 from fedsim.store import sqlalchemy_engines
 from fedsim.store.database import Store
 from fedsim.store.sink import DatabaseSink

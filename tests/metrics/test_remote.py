@@ -11,12 +11,13 @@ import numpy as np
 import pytest
 
 from fedsim.core import ScenarioError
-from fedsim.metrics import Event, MetricsConfig, RoundDone, sync
+from fedsim.core.run_files import SERVICE_SPOOL_FILE
+from fedsim.metrics import Event, MetricsConfig, RoundDone
 from fedsim.metrics.event_json import event_from_dict, event_to_json
 from fedsim.metrics.service_client import parse_service_url
-from fedsim.metrics.sinks import remote
-from fedsim.metrics.sinks.remote import HttpSink
-from fedsim.metrics.sync import split_events_into_batches
+from fedsim.store import sync
+from fedsim.store.service_sink import HttpSink
+from fedsim.store.sync import split_events_into_batches
 from tests.metrics.conftest import done, started
 
 
@@ -74,7 +75,7 @@ def service() -> Iterator[Service]:
 @pytest.fixture
 def spool(tmp_path: Path) -> Path:
     (tmp_path / "runs" / "one").mkdir(parents=True)
-    return tmp_path / "runs" / "one" / remote.SERVICE_SPOOL_FILE
+    return tmp_path / "runs" / "one" / SERVICE_SPOOL_FILE
 
 
 def url(service: Service) -> str:
@@ -137,7 +138,7 @@ def test_next_run_delivers_the_spool_of_a_killed_run(service: Service, spool: Pa
     service.refuse = 1
     killed.write([started("dead"), done(1, "dead")])
     killed._spool.close()  # as the system does when a process dies
-    other = tmp_path / "runs" / "two" / remote.SERVICE_SPOOL_FILE
+    other = tmp_path / "runs" / "two" / SERVICE_SPOOL_FILE
     other.parent.mkdir()
     sink = HttpSink(url(service), other)
     sink.write([started("new")])
@@ -152,7 +153,7 @@ def test_spools_for_another_service_are_not_delivered(
     elsewhere = HttpSink(f"http://{closed_address}", spool)
     elsewhere.write([done(1, "other")])
     elsewhere._spool.close()
-    sink = HttpSink(url(service), tmp_path / "runs" / "two" / remote.SERVICE_SPOOL_FILE)
+    sink = HttpSink(url(service), tmp_path / "runs" / "two" / SERVICE_SPOOL_FILE)
     (tmp_path / "runs" / "two").mkdir()
     sink.write([started("new")])
     sink.close()

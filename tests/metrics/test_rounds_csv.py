@@ -9,7 +9,7 @@ import pytest
 
 from fedsim.core import DiskError
 from fedsim.metrics import list_csv_columns
-from fedsim.metrics.rounds_csv import RoundsCsvWriter
+from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 
 COLUMNS = list_csv_columns(["cohort_size", "train_loss", "test_loss"])
 

@@ -5,8 +5,9 @@ import pytest
 from sqlalchemy import select
 
 import fedsim
-from fedsim.metrics.event_log import EVENT_LOG, EventLog, decode_line
+from fedsim.core.run_files import EVENT_LOG
 from fedsim.metrics.events import Evaluated
+from fedsim.run_folder.formats.event_log import EventLog, decode_line
 from fedsim.store import schema
 from fedsim.store.database import Store
 from fedsim.store.run_folders import read_run_record

@@ -8,7 +8,8 @@ from sqlalchemy import inspect
 
 from fedsim.cli import main
 from fedsim.core import LockedError
-from fedsim.engine.run.folder import METADATA_FILE, SCENARIO_FILE, reopen_run_folder
+from fedsim.core.run_files import METADATA_FILE, SCENARIO_FILE
+from fedsim.engine.run.folder import reopen_run_folder
 from fedsim.metrics import Notice
 from fedsim.store import schema
 from fedsim.store.database import Store

@@ -13,9 +13,10 @@ import httpx
 import pytest
 from sqlalchemy import create_engine, text
 
+from fedsim.core.run_files import SERVICE_SPOOL_FILE
 from fedsim.metrics import Event, RunEnded
-from fedsim.metrics.sinks.remote import SERVICE_SPOOL_FILE, HttpSink
 from fedsim.store.database import Store
+from fedsim.store.service_sink import HttpSink
 from tests.metrics.conftest import Server, done, started
 from tests.service.conftest import free_port
 

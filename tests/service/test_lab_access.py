@@ -10,14 +10,15 @@ import pytest
 from sqlalchemy import select
 
 from fedsim.cli import main
+from fedsim.core.run_files import SERVICE_SPOOL_FILE
 from fedsim.metrics.event_json import event_to_dict
 from fedsim.metrics.events import Notice
-from fedsim.metrics.sinks.remote import SERVICE_SPOOL_FILE, send_study_plan
 from fedsim.metrics.spool import UndeliveredEventFile
 from fedsim.service.app import create_app
 from fedsim.service.assets import ASSETS, DASHBOARD_FILES
 from fedsim.service.tokens import adopt_runs, read_token_file
 from fedsim.store import schema
+from fedsim.store.service_sink import send_study_plan
 from tests.docs.test_pages import DOCS, read_code_blocks
 from tests.service.conftest import TOKEN, AccessRules, Client, complete_run, round_done, run_started
 

@@ -6,8 +6,8 @@ import pytest
 
 from fedsim.cli import main
 from fedsim.metrics.sinks import spooled
-from fedsim.metrics.sinks.remote import HttpSink
 from fedsim.store.queries import read_run_list_change_marker
+from fedsim.store.service_sink import HttpSink
 from fedsim.store.sink import DatabaseSink
 from tests.service.conftest import complete_run, round_done, run_started
 

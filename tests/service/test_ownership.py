@@ -9,13 +9,14 @@ from typing import Any
 import httpx
 import pytest
 
+from fedsim.core.run_files import SERVICE_SPOOL_FILE
 from fedsim.metrics import Event
 from fedsim.metrics.event_json import event_to_json
-from fedsim.metrics.sinks.remote import SERVICE_SPOOL_FILE, HttpSink
 from fedsim.service.access_control import AccessRules
 from fedsim.service.app import create_app
 from fedsim.store.database import Store
 from fedsim.store.run_ownership import hash_token
+from fedsim.store.service_sink import HttpSink
 from tests.service.conftest import Client, complete_run, listening, round_done, run_started
 
 pytestmark = pytest.mark.slow

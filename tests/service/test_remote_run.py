@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from fedsim.cli import main
+from fedsim.core.run_files import SERVICE_SPOOL_FILE
 from fedsim.engine.run.run import execute_run
-from fedsim.metrics.sinks.remote import SERVICE_SPOOL_FILE
 from fedsim.scenario import from_dict
 from fedsim.store.database import Store
 from tests.service.conftest import TOKEN, AccessRules, listening

@@ -14,9 +14,9 @@ import yaml
 import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.engine.run.checksums import find_damaged_files
 from fedsim.metrics.metric import Metric
 from fedsim.metrics.registry import METRICS, register
+from fedsim.run_folder.checksums import find_damaged_files
 from fedsim.scenario import from_dict, scenario_hash
 from fedsim.study import copied_runs
 

@@ -14,7 +14,7 @@ from fedsim.analysis.results.run_grouping import flatten_yaml
 from fedsim.analysis.results.study_plan import read_plan
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.store.database import RunRow, Store
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from typing import Any
 
 from fedsim.analysis.results.methods import Preparation
 from fedsim.core.file_formats import KEY, VersionedFormat
-from fedsim.metrics import sync
+from fedsim.store import sync
 from fedsim.store.database import Store
 from fedsim.store.plans import read_plan_text
 from fedsim.system.files import atomic_write

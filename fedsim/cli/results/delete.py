@@ -71,7 +71,7 @@ def _confirm_deletion(question: str) -> bool:
 
 def _folder_still_holds_run(row: RunRow) -> bool:
     """Return whether the run's folder exists and still holds this run, not one that overwrote it."""
-    from fedsim.engine.run.folder import METADATA_FILE
+    from fedsim.core.run_files import METADATA_FILE
 
     try:
         return bool(row.folder) and json.loads((Path(row.folder) / METADATA_FILE).read_text())["run"] == row.run

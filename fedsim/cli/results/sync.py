@@ -15,8 +15,8 @@ import typer
 from fedsim.core.errors import ScenarioError
 
 if TYPE_CHECKING:
-    from fedsim.metrics.run_record import RunRecord
     from fedsim.metrics.service_client import ServiceClient
+    from fedsim.run_folder.reader import RunRecord
     from fedsim.store.run_folders import RunFolderReader
 
 PROGRESS_EVERY_S = 2.0
@@ -77,7 +77,7 @@ def _check_service(client: ServiceClient) -> None:
 def _send(client: ServiceClient, reader: RunFolderReader, folder: Path) -> dict[str, int]:
     """Send one run, report its problems, and return what to count."""
     from fedsim.metrics.service_client import HttpStatusError
-    from fedsim.metrics.sync import sync_run
+    from fedsim.store.sync import sync_run
 
     try:
         result = sync_run(client, folder, lambda folder: _read(reader, folder))
@@ -98,7 +98,7 @@ def _send(client: ServiceClient, reader: RunFolderReader, folder: Path) -> dict[
 
 
 def _read(reader: RunFolderReader, folder: Path) -> RunRecord:
-    from fedsim.engine.run.folder import METADATA_ERRORS, RunMetadata
+    from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 
     # This rejects the folder of a newer fedsim.
     with suppress(*METADATA_ERRORS):

@@ -29,7 +29,7 @@ def resume(
     from fedsim.engine.run.remote_storage import resolve_run_folder
     from fedsim.engine.run.run import resume as continue_run
     from fedsim.metrics.sinks.console import ConsoleSink
-    from fedsim.metrics.summary import read_summary
+    from fedsim.run_folder.formats.summary import read_summary
 
     path = resolve_run_folder(folder, out)
     earlier_summary = read_summary(path)

@@ -10,21 +10,22 @@ from pathlib import Path
 from fedsim.backends.host_checks import require_library
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.core.run_files import CHECKPOINT_FOLDER, ROUNDS_FILE, SCENARIO_FILE
 from fedsim.engine.branch.point import require_start
 from fedsim.engine.checkpoint.location import locate_checkpoints
 from fedsim.engine.checkpoint.storage import (
-    CHECKPOINT_FOLDER,
     VerifiedCheckpoint,
     find_newest_checkpoint,
     format_checkpoint_folder_name,
     verify_checkpoint,
 )
 from fedsim.engine.experiment import Experiment, build_experiment
-from fedsim.engine.run.folder import ROUNDS_FILE, SCENARIO_FILE, PreviousRun, create_run_folder, read_previous_run
+from fedsim.engine.run.folder import create_run_folder
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics import MetricsConfig
-from fedsim.metrics.rounds_csv import count_complete_rounds
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.formats.rounds import count_complete_rounds
+from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.previous_run import PreviousRun, read_previous_run
 from fedsim.scenario import CheckpointConfig
 from fedsim.scenario.sections import Engine
 from fedsim.system.files import reporting_disk_errors

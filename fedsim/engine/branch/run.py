@@ -16,32 +16,32 @@ import numpy as np
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.core.run_files import CLIENT_VALUES, METADATA_FILE, ROUNDS_FILE, SCALARS
 from fedsim.engine.branch.changes import Change, describe_history, list_changes
 from fedsim.engine.branch.parent import Parent
-from fedsim.engine.branch.point import BranchPoint, join_cohorts, join_rates
+from fedsim.engine.branch.point import join_cohorts, join_rates
 from fedsim.engine.branch.state import carry_state_over, check_clients_can_follow
 from fedsim.engine.checkpoint.location import check_checkpoint_path
 from fedsim.engine.checkpoint.storage import STATE_FILE, VerifiedCheckpoint, find_newest_checkpoint, write_checkpoint
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.experiment.warnings import list_stored_run_warnings
 from fedsim.engine.round.feature import RunState
-from fedsim.engine.run.folder import METADATA_FILE, ROUNDS_FILE, check_out_folder, create_run_folder
+from fedsim.engine.run.folder import check_out_folder, create_run_folder
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
 from fedsim.engine.run.run import Run, holding_run_folder
 from fedsim.engine.run.session import RunSession
 from fedsim.engine.run.temporary_folder import temporary_run_folder
 from fedsim.metrics import new_run_id
-from fedsim.metrics.client_values import CLIENT_VALUES
 from fedsim.metrics.events import Event
-from fedsim.metrics.run_record import RunRecord
-from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.sinks.base import Sink
-from fedsim.metrics.sinks.remote import check_service_token
 from fedsim.participation.simulator import pack_cohort_bits
+from fedsim.run_folder.formats.branch import BranchPoint
+from fedsim.run_folder.reader import RunRecord
 from fedsim.scenario import STUDY_SECTIONS, Scenario, find_warnings, override, scenario_hash, slugify
 from fedsim.scenario.raw_scenario import Overrides
 from fedsim.store.run_folders import read_run_record
+from fedsim.store.service_sink import check_service_token
 from fedsim.system.files import atomic_write, check_path_is_valid, reporting_disk_errors
 from fedsim.system.remote_checkpoint_folder import Digests, RemoteCheckpointFolder
 from fedsim.system.signals import get_stop_signals

@@ -24,8 +24,8 @@ from fedsim.engine.round.feature import RunState
 from fedsim.engine.round.features import list_features
 from fedsim.engine.round.selection import END_OF_ROUND
 from fedsim.engine.run.open_backend import create_training_loop
-from fedsim.metrics.run_record import RunRecord
 from fedsim.participation.departures import find_last_rounds
+from fedsim.run_folder.reader import RunRecord
 from fedsim.scenario.plugins import find_plugins
 from fedsim.server.sampling_variance import restart_counts
 

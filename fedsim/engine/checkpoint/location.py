@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER, check_checkpoint_folder
+from fedsim.core.run_files import CHECKPOINT_FOLDER
+from fedsim.engine.checkpoint.storage import check_checkpoint_folder
 from fedsim.metrics.output_paths import resolve_output_path
 from fedsim.scenario import Scenario
 from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder, is_url

@@ -19,7 +19,6 @@ import os
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from hashlib import file_digest
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -30,6 +29,7 @@ import numpy.typing as npt
 
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.core.file_formats import VersionedFormat
+from fedsim.core.run_files import MANIFEST_FILE
 from fedsim.core.state_serialization import (
     OUTLINE,
     UnsavableError,
@@ -39,7 +39,7 @@ from fedsim.core.state_serialization import (
     save_arrays,
 )
 from fedsim.plugins.errors import PluginError
-from fedsim.system.files import check_path_is_valid, create_folder_atomically
+from fedsim.system.files import check_path_is_valid, create_folder_atomically, hash_file
 from fedsim.system.remote_checkpoint_folder import Digests, RemoteCheckpointFolder, hash_files
 
 
@@ -50,8 +50,7 @@ def _upgrade_manifest_from_format_1(manifest: dict[str, Any]) -> dict[str, Any]:
 
 CHECKPOINT_FORMAT = VersionedFormat("checkpoint", (_upgrade_manifest_from_format_1,))
 FORMAT_VERSION = CHECKPOINT_FORMAT.version
-CHECKPOINT_FOLDER = "checkpoints"
-MANIFEST_FILE, STATE_FILE = "manifest.json", "state.npz"
+STATE_FILE = "state.npz"
 
 
 @dataclass(frozen=True)
@@ -375,9 +374,3 @@ def list_checkpoints(base: Path | RemoteCheckpointFolder) -> list[Path | RemoteC
             if name.startswith("round-") and (base / name).has_file(MANIFEST_FILE)
         ]
     return [*sorted(base.glob("round-*"))] if base.is_dir() else []
-
-
-def hash_file(path: str | Path) -> str:
-    """Return the SHA-256 hash of a file's content, in hexadecimal."""
-    with open(path, "rb") as file:
-        return file_digest(file, "sha256").hexdigest()

@@ -33,9 +33,9 @@ from fedsim.engine.experiment.client_evaluation import ServerModels
 from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
 from fedsim.engine.round.pausable_training import PendingRound, Suspendable
 from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone, Vectors
-from fedsim.metrics.rounds_csv import RoundsCsvWriter
 from fedsim.participation import ScheduleHash
 from fedsim.participation.simulator import ParticipationSimulator, RoundAttendance
+from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 from fedsim.system.signals import StopSignals
 
 P = ParamSpec("P")

@@ -10,9 +10,9 @@ from fedsim.core import EvaluationHook, Examples, ServerContext
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import METRICS, accept_metric_names, is_built_in_metric, is_custom_metric
-from fedsim.metrics.rounds_csv import RoundsCsvWriter
 from fedsim.plugins.errors import PluginError
 from fedsim.plugins.extension_point import PluginConfig
+from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 
 T = TypeVar("T")
 

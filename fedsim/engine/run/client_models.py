@@ -1,37 +1,23 @@
-"""Write the clients' personal tensors to clients.npy at the end of a run, and read one client's model back.
-
-clients.npy is a structured array with one record for each client that has state. The field `client` holds the id, and
-each tensor that can differ from the server's model has a field of its name. A record with the id -1 - k stands for all
-clients without state that use the server's model k; there is only model 0 unless the strategy has clusters.
-"""
+"""Fetch the clients' personal tensors from the nodes at the end of a run, and save them."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
-from operator import index
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from fedsim.backends.grid import NodeGrid
 from fedsim.clients.training import Trainer
-from fedsim.core import ScenarioError
 from fedsim.core.aggregation_requests import group_clients_by_node
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.engine.run.folder import CLIENT_MODELS_FILE, PARAMS_FILE
-from fedsim.system.files import atomic_write
+from fedsim.run_folder.formats.models import CLIENT_ID_FIELD, write_client_tensors
 
-CLIENT_ID_FIELD = "client id"
-"""The name of the field in clients.npy that holds the client's id. Its space keeps it apart from tensor names."""
 CHUNK_BYTES = 16 << 20
 """The maximum total size of the client models that a node builds in one call."""
-_MAX_HEADER = 1 << 26
-"""The size limit for the .npy header. It names every tensor, so NumPy's default is too small for large models."""
-
-Records = npt.NDArray[np.void]
 
 
 def write_client_models(
@@ -75,55 +61,10 @@ def write_client_models(
             rows[positions[node]] = node_rows
         return rows
 
-    def list_chunks() -> Iterator[Records]:
+    def list_chunks() -> Iterator[dict[str, npt.NDArray[Any]]]:
         for params, clients, ids in groups:
             for first in range(0, len(clients), chunk):
                 tensors = trainer.split_into_named_tensors(fetch(params, clients[first : first + chunk]), names)
-                yield _to_structured_array({CLIENT_ID_FIELD: ids[first : first + chunk], **tensors})
+                yield {CLIENT_ID_FIELD: ids[first : first + chunk], **tensors}
 
-    def write(file: BinaryIO) -> None:
-        for number, records in enumerate(list_chunks()):  # np.save would need all records in memory.
-            if not number:
-                shape = (sum(len(ids) for _, _, ids in groups),)
-                header = {"descr": np.lib.format.dtype_to_descr(records.dtype), "fortran_order": False, "shape": shape}
-                np.lib.format.write_array_header_2_0(file, header)
-            file.write(records.tobytes())
-
-    atomic_write(folder / CLIENT_MODELS_FILE, write)
-
-
-def _to_structured_array(columns: dict[str, npt.NDArray[Any]]) -> Records:
-    dtype = [(name, column.dtype, column.shape[1:]) for name, column in columns.items()]
-    records: Records = np.empty(len(columns[CLIENT_ID_FIELD]), dtype)
-    for name, column in columns.items():
-        records[name] = column
-    return records
-
-
-def read_client_model(
-    folder: Path, client: int, num_clients: int, *, personalized: bool
-) -> dict[str, npt.NDArray[Any]]:
-    """Read one client's final model from a run folder, as arrays by tensor name.
-
-    If the run is `personalized`, the client's own tensors in clients.npy replace those of the global model.
-
-    Raises
-    ------
-    ScenarioError : there is no such client, or the folder does not hold the models.
-    """
-    if not 0 <= index(client) < num_clients:
-        raise ScenarioError(f"client: must be between 0 and {num_clients - 1}, got {client}")
-    for name in (PARAMS_FILE, CLIENT_MODELS_FILE) if personalized else (PARAMS_FILE,):
-        if not (folder / name).is_file():
-            raise ScenarioError(f"{folder / name}: is missing; finish the run with `fedsim resume {folder}`")
-    with np.load(folder / PARAMS_FILE, allow_pickle=False) as saved:
-        clustered = "cluster" in saved and any(name.startswith("cluster.0.") for name in saved)
-        number = int(saved["cluster"][client]) if clustered else 0
-        prefix = f"cluster.{number}." if clustered else ""
-        model = {name.removeprefix(prefix): saved[name] for name in saved if name.startswith(prefix)}
-    if not personalized:
-        return model
-    records = np.load(folder / CLIENT_MODELS_FILE, mmap_mode="r", allow_pickle=False, max_header_size=_MAX_HEADER)
-    ids = np.array(records[CLIENT_ID_FIELD])
-    row = np.flatnonzero(ids == (client if client in ids else -1 - number))[0]
-    return model | {name: np.array(records[name][row]) for name in records.dtype.names if name != CLIENT_ID_FIELD}
+    write_client_tensors(folder, list_chunks(), sum(len(ids) for _, _, ids in groups))

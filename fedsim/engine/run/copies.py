@@ -14,22 +14,28 @@ from typing import Any
 
 from sqlalchemy.exc import SQLAlchemyError
 
+from fedsim.core.run_files import (
+    BACKUP_FOLDER,
+    MANIFEST_FILE,
+    METADATA_FILE,
+    SERVICE_SPOOL_FILE,
+    SPOOL_FILE,
+    SUMMARY_FILE,
+)
 from fedsim.engine.checkpoint.location import locate_checkpoints
-from fedsim.engine.checkpoint.storage import MANIFEST_FILE, hash_file, list_checkpoints
-from fedsim.engine.run.checksums import CHECKSUMS_KEY
-from fedsim.engine.run.folder import BACKUP_FOLDER, METADATA_ERRORS, METADATA_FILE, SUMMARY_FILE, RunMetadata
+from fedsim.engine.checkpoint.storage import list_checkpoints
 from fedsim.engine.run.remote_storage import ARCHIVE_FILE
 from fedsim.metrics.output_paths import resolve_run_database_address
-from fedsim.metrics.run_record import read_run_id
-from fedsim.metrics.sinks.remote import SERVICE_SPOOL_FILE
-from fedsim.metrics.spool import SPOOL_FILE
-from fedsim.metrics.summary import is_summary_modified, read_summary, write_summary
+from fedsim.run_folder.checksums import CHECKSUMS_KEY
+from fedsim.run_folder.formats.summary import is_summary_modified, read_summary, write_summary
+from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
+from fedsim.run_folder.reader import read_run_id
 from fedsim.scenario import Scenario
 from fedsim.store import tags
 from fedsim.store.database import Store
 from fedsim.store.run_folders import read_run_record
 from fedsim.store.schema import StoreError
-from fedsim.system.files import atomic_write, reporting_disk_errors
+from fedsim.system.files import atomic_write, hash_file, reporting_disk_errors
 from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder
 
 log = logging.getLogger(__name__)

@@ -18,16 +18,18 @@ from fedsim.backends.flower.app_run import run_app
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import EnvironmentInfo, ParticipationProcess
 from fedsim.core.flower_project import read_flower_project
-from fedsim.engine.run.folder import ROUNDS_FILE, SCENARIO_FILE, SUMMARY_FILE, RunFolder, create_run_folder
+from fedsim.core.run_files import ROUNDS_FILE, SCENARIO_FILE, SPOOL_FILE, SUMMARY_FILE
+from fedsim.engine.run.folder import create_run_folder
 from fedsim.engine.run.run_description import summarize_timing
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.registry import list_csv_columns
-from fedsim.metrics.rounds_csv import RoundsCsvWriter
-from fedsim.metrics.spool import SPOOL_FILE
-from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.participation import ScheduleHash
 from fedsim.participation.selector import reject_adaptive_selector
+from fedsim.run_folder.formats.event_log import EventLog
+from fedsim.run_folder.formats.rounds import RoundsCsvWriter
+from fedsim.run_folder.formats.summary import peak_rss_bytes, write_summary
+from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, from_dict, slugify
 from fedsim.store.sink import DatabaseSink
 from fedsim.system.files import atomic_write
@@ -194,7 +196,7 @@ def _run_flower_app_and_save_metrics(
     atomic_write(folder.path / SCENARIO_FILE, f"{text}\n".encode())
     candidates = (app.config.get(name) for name in NUM_ROUNDS_KEYS)
     expected = next((count for count in candidates if isinstance(count, int) and count > 0), 1)
-    recorder = RunEventRecorder([DatabaseSink(store, folder.path / SPOOL_FILE)], folder.path)
+    recorder = RunEventRecorder([DatabaseSink(store, folder.path / SPOOL_FILE)], EventLog(folder.path))
     identity: dict[str, Any] = {
         "run": run,
         "name": app.folder.name,

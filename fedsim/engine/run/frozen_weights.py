@@ -14,7 +14,7 @@ import torch
 
 from fedsim.core.errors import InputsChangedError
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.run.folder import FrozenWeightsHash
+from fedsim.run_folder.metadata import FrozenWeightsHash
 
 
 def hash_frozen_weights(experiment: Experiment) -> FrozenWeightsHash | None:

@@ -11,9 +11,9 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.model_input_fields import find_input_fields
+from fedsim.core.run_files import ADAPTER_FOLDER, MERGED_MODEL_FOLDER
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.huggingface_labels import list_class_names
-from fedsim.engine.run.folder import ADAPTER_FOLDER, MERGED_MODEL_FOLDER
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
 from fedsim.models.pretrained.export import DataDescription, can_export_as_adapter, write_adapter, write_merged_model

@@ -6,7 +6,8 @@ from pathlib import Path
 
 from fedsim.core import FedsimError
 from fedsim.core.config.input_files import resolve_local_path
-from fedsim.engine.run.folder import CODE_FOLDER, ERROR_LOG, RunFolder
+from fedsim.core.run_files import CODE_FOLDER, ERROR_LOG
+from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario
 from fedsim.scenario.plugins import collect_plugin_sources
 from fedsim.system.files import atomic_write, reporting_disk_errors

@@ -26,15 +26,26 @@ from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import FOLDER_SUFFIX, HashedInputFile, resolve_local_path, resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
-from fedsim.engine.branch.point import BRANCH_FILE
-from fedsim.engine.checkpoint.storage import hash_file, list_checkpoints
-from fedsim.engine.run.folder import METADATA_ERRORS, METADATA_FILE, ROUNDS_FILE, SCENARIO_FILE, RunMetadata
-from fedsim.metrics.client_values import CLIENT_VALUES
-from fedsim.metrics.event_log import EVENT_LOG
-from fedsim.metrics.rounds_csv import count_complete_rounds
-from fedsim.metrics.scalars_csv import SCALARS
+from fedsim.core.run_files import (
+    BRANCH_FILE,
+    CLIENT_VALUES,
+    EVENT_LOG,
+    METADATA_FILE,
+    ROUNDS_FILE,
+    SCALARS,
+    SCENARIO_FILE,
+)
+from fedsim.engine.checkpoint.storage import list_checkpoints
+from fedsim.run_folder.formats.rounds import count_complete_rounds
+from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 from fedsim.scenario import dump, find_parent_container, load
-from fedsim.system.files import atomic_write, check_path_is_valid, create_folder_atomically, reporting_disk_errors
+from fedsim.system.files import (
+    atomic_write,
+    check_path_is_valid,
+    create_folder_atomically,
+    hash_file,
+    reporting_disk_errors,
+)
 from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder, is_url
 
 ARCHIVE_FILE, INPUT_INDEX_FILE, INPUTS_FOLDER = "run.zip", "inputs.json", "inputs"

@@ -16,6 +16,7 @@ from fedsim.backends.processes.fork_server_prestart import prestart_fork_server
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.core.run_files import CLIENT_MODELS_FILE, LOCK_FILE, PARAMS_FILE, ROUNDS_FILE
 from fedsim.engine.branch.point import require_start
 from fedsim.engine.checkpoint.location import check_checkpoint_path, locate_checkpoints
 from fedsim.engine.checkpoint.storage import find_newest_checkpoint, list_checkpoints
@@ -23,44 +24,36 @@ from fedsim.engine.experiment import build_experiment
 from fedsim.engine.experiment.warnings import list_stored_run_warnings, log_warnings
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.loop import noop_round_phase_callback
-from fedsim.engine.run.checksums import has_rounds_csv_changed
-from fedsim.engine.run.client_models import read_client_model
 from fedsim.engine.run.copies import find_original, separate_copy
-from fedsim.engine.run.folder import (
-    CLIENT_MODELS_FILE,
-    LOCK_FILE,
-    PARAMS_FILE,
-    ROUNDS_FILE,
-    PreviousRun,
-    RunFolder,
-    create_run_folder,
-    read_previous_run,
-    reject_changed_overrides_on_resume,
-    reopen_run_folder,
-)
+from fedsim.engine.run.folder import create_run_folder, reopen_run_folder
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
 from fedsim.engine.run.node_count import choose_node_count
 from fedsim.engine.run.plugin_files import save_plugin_traceback
-from fedsim.engine.run.results_backup import FINISHED_STATUSES, remove_results_backup, resend_rounds_to_database
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
-from fedsim.metrics.client_values import read_client_values
 from fedsim.metrics.output_paths import locate_database_from_summary, resolve_run_database_address
-from fedsim.metrics.rounds_csv import count_complete_rounds
-from fedsim.metrics.run_record import read_run_id, read_settings
 from fedsim.metrics.sinks.base import Sink
-from fedsim.metrics.sinks.remote import check_service_token
-from fedsim.metrics.summary import read_summary
 from fedsim.metrics.validity import is_global_model_untrained
+from fedsim.run_folder.backup import remove_results_backup
+from fedsim.run_folder.checksums import has_rounds_csv_changed
+from fedsim.run_folder.formats.client_values import read_client_values
+from fedsim.run_folder.formats.models import read_client_model
+from fedsim.run_folder.formats.rounds import count_complete_rounds, read_round_events
+from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.previous_run import PreviousRun, read_previous_run, reject_changed_overrides_on_resume
+from fedsim.run_folder.reader import read_run_id, read_settings
+from fedsim.run_folder.state import FINISHED_STATUSES
+from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, dump, scenario_hash, slugify
 from fedsim.scenario.checks.warnings import explain_equal_client_weights
 from fedsim.scenario.keywords import to_dotted_overrides
 from fedsim.scenario.loading import use_python_objects_as_plugins
 from fedsim.scenario.plugins import find_plugins
 from fedsim.scenario.raw_scenario import Overrides
-from fedsim.store.missing_rounds import read_round_events
+from fedsim.store.missing_rounds import resend_rounds_to_database
 from fedsim.store.run_folders import read_run_record
+from fedsim.store.service_sink import check_service_token
 from fedsim.system.files import check_path_is_valid, remove_temporary_files
 from fedsim.system.signals import StopSignals, get_stop_signals
 from fedsim.system.versions import read_package_versions
@@ -110,7 +103,7 @@ class Run:
     @classmethod
     def from_session(cls, session: RunSession, summary: Mapping[str, Any]) -> Run:
         """Create the result object of a finished run from its summary and the `RunSession` that executed it."""
-        run = cls(session.run_id, session.folder.path.absolute(), session.store, summary)
+        run = cls(session.run_id, session.folder.path.absolute(), session.outputs.store, summary)
         scenario, experiment = session.scenario, session.experiment
         if find_plugins(scenario):
             vars(run)[_SETTINGS] = PreviousRun(
@@ -181,7 +174,8 @@ class Run:
 
             logits = fedsim.open_run("runs/short").load_model()(images)
         """
-        from fedsim.engine.run.trained_model import build_trained_module, read_params
+        from fedsim.engine.run.trained_model import build_trained_module
+        from fedsim.run_folder.formats.models import read_params
 
         folder = self._require_folder()
         arrays = read_params(folder) if client is None else self.client_params(client)

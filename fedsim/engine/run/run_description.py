@@ -11,12 +11,12 @@ from pathlib import Path
 
 from fedsim.clients import reproducible_numerics
 from fedsim.data.client_naming import get_client_names
-from fedsim.engine.branch.point import BranchPoint
 from fedsim.engine.experiment import Experiment
 from fedsim.metrics import RunStarted
-from fedsim.metrics.population_file import write_population
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
+from fedsim.run_folder.formats.branch import BranchPoint
+from fedsim.run_folder.formats.population import write_population
 from fedsim.scenario import Scenario, explain_missing_participants
 from fedsim.scenario.error_messages import escape_control_characters
 from fedsim.system.versions import read_package_versions

@@ -1,10 +1,8 @@
-"""Execute one run: open its back end, train, write checkpoints, roll back after failures, and write the results."""
+"""Train one run: open its back end, write checkpoints, and roll back after failures."""
 
 from __future__ import annotations
 
-import json
 import logging
-import os
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
@@ -20,89 +18,57 @@ from fedsim.backends.host_checks import NativeLibraryError
 from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 from fedsim.clients import gpu, reproducible_numerics
 from fedsim.clients.gossip.node import OWN_MODELS
-from fedsim.clients.kernels.native.library import describe_vectors
 from fedsim.core import FedsimError, NonFiniteError, ScenarioError
 from fedsim.core.config.input_files import describe_input_changes, rehash_input_files
 from fedsim.core.contracts import Parameters
+from fedsim.core.run_files import (
+    COHORTS_FILE,
+    ROUNDS_FILE,
+)
 from fedsim.data import Partitioned
 from fedsim.data.npz import Npz
 from fedsim.data.plugin import CustomData
-from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.data.reading.targets import find_target_warnings
 from fedsim.engine.branch.point import join_cohorts, require_start
 from fedsim.engine.checkpoint.location import locate_checkpoints
 from fedsim.engine.checkpoint.storage import VerifiedCheckpoint, find_newest_checkpoint, write_checkpoint
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.client_evaluation import ServerModels
-from fedsim.engine.experiment.sampling_variance import summarize_sampling_variance
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.features import list_features
 from fedsim.engine.round.loop import AnyRoundLoop, noop_round_phase_callback
 from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
-from fedsim.engine.round.plugin_metrics import REPLACED
 from fedsim.engine.round.selection import RunSelection
 from fedsim.engine.round.server_loop import ServerLoop
-from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.engine.run.client_models import write_client_models
-from fedsim.engine.run.doubts import build_doubt_notices, summarize_bias
-from fedsim.engine.run.folder import (
-    CLIENT_MODELS_FILE,
-    COHORTS_FILE,
-    PREPROCESSING_FILE,
-    ROUNDS_FILE,
-    SCENARIO_FILE,
-    SUMMARY_FILE,
-    RunFolder,
-    build_input_file_entry,
-    hash_params,
-    write_run_metadata,
-)
-from fedsim.engine.run.frozen_weights import hash_frozen_weights
+from fedsim.engine.run.doubts import build_doubt_notices
 from fedsim.engine.run.model_files import write_model_files
 from fedsim.engine.run.open_backend import create_training_loop, open_training_backend
-from fedsim.engine.run.plugin_files import copy_plugin_sources
+from fedsim.engine.run.outputs import RunOutputs
 from fedsim.engine.run.remote_storage import upload_run_files
-from fedsim.engine.run.results_backup import (
-    RunResultsBackup,
-    format_database_gap_warning,
-    remove_results_backup,
-    resend_rounds_to_database,
-)
 from fedsim.engine.run.run_description import (
-    build_run_started_event,
     describe_branch,
     describe_machine,
-    describe_population,
     explain_run_without_participants,
-    find_software_versions,
-    format_scenario_header,
-    summarize_timing,
 )
 from fedsim.engine.run.storage_check import check_storage
-from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, list_csv_columns, list_reported_metrics
-from fedsim.metrics.declarations import record_declarations
+from fedsim.engine.run.summary import build_summary
+from fedsim.metrics import Notice, list_csv_columns, list_reported_metrics
 from fedsim.metrics.events import Event
-from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.output_paths import resolve_run_database_address
-from fedsim.metrics.recorder import RunEventRecorder
-from fedsim.metrics.registry import find_metric, list_custom_directions
-from fedsim.metrics.rounds_csv import RoundsCsvWriter
+from fedsim.metrics.registry import find_metric
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.console import ConsoleSink
-from fedsim.metrics.spool import SPOOL_FILE
-from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.participation import compute_running_hash
-from fedsim.scenario import dump, scenario_hash
-from fedsim.scenario.paper_names import find_method_parts
+from fedsim.run_folder.formats.rounds import RoundsCsvWriter
+from fedsim.run_folder.formats.summary import peak_rss_bytes
+from fedsim.run_folder.writer import RunFolder
+from fedsim.scenario import scenario_hash
 from fedsim.scenario.plugins import (
     explain_plugin_or_out_of_memory_error,
     find_plugins,
     list_plugins_without_source_file,
 )
-from fedsim.scenario.sections import get_requested_device, requires_deterministic_gpu_kernels
-from fedsim.store.missing_rounds import find_missing_rounds, read_round_events
-from fedsim.store.sink import DatabaseSink, LocalBufferFileSink
-from fedsim.system.files import atomic_write
+from fedsim.scenario.sections import get_requested_device
 from fedsim.system.remote_checkpoint_folder import Digests, RemoteCheckpointFolder
 from fedsim.system.signals import Stopped, StopSignals
 
@@ -180,21 +146,15 @@ class RunSession:
         self.on_phase = on_phase
         self.stop_after_round = stop_after_round
         self.callbacks = callbacks or Callbacks()
-        self.destination = destination
         self.strict = strict
         self.device: str = get_requested_device(self.scenario.engine)
         """The requested device; once the hosts have started, `cpu` or the model names of their GPUs."""
-        self.store = resolve_run_database_address(
-            folder.path, self.scenario.metrics.store, destination and destination.absolute().parent
-        )
-        database_sink = (DatabaseSink if destination is None else LocalBufferFileSink)(
-            self.store, folder.path / SPOOL_FILE
-        )
         for sink in sinks:
             if isinstance(sink, ConsoleSink) and experiment.task is not None:
                 sink.add_note(experiment.task_choice.describe(), style="")
                 sink.is_global_model_untrained = experiment.is_global_model_untrained
-        self.recorder = RunEventRecorder([database_sink, *sinks, *self.scenario.metrics.open(folder.path)], folder.path)
+        self.outputs = RunOutputs(self.scenario, folder, run, self.scenario_hash, sinks, destination)
+        self.recorder = self.outputs.recorder
         self.loop: AnyRoundLoop | None = None
         self.results: tuple[dict[str, npt.NDArray[Any]], Parameters] | None = None
         self.startup_s, self.peak_memory_bytes = 0.0, 0
@@ -203,9 +163,7 @@ class RunSession:
         self.engine_description: dict[str, Any] = {}
         self.checkpoint_location = locate_checkpoints(self.scenario, folder.path.absolute(), run)
         """The location of the run's checkpoints. It is absolute, because hosts may have another working directory."""
-        self.previous_result: RunResultsBackup | None = None
         self.csv: RoundsCsvWriter | None = None
-        self.start_event: RunStarted | None = None
         self.inherited_events: Iterable[Event] | None = None
         """The parent's results, in the session that creates a branch."""
 
@@ -223,44 +181,18 @@ class RunSession:
 
         This lets the caller train the clients of several runs in one batch.
         """
-        self.previous_result = RunResultsBackup.back_up(
-            self.folder.path
-        )  # This must happen before any file is overwritten.
-        text = dump(self.scenario)
-        atomic_write(
-            self.folder.path / SCENARIO_FILE,
-            (format_scenario_header(self.experiment, self.scenario_hash) + text).encode(),
-        )
-        self._write_metadata()
-        copy_plugin_sources(self.folder, self.scenario)
-        if self.previous_result is None:
-            describe_population(self.experiment, self.folder.path)
-        (self.folder.path / CLIENT_MODELS_FILE).unlink(
-            missing_ok=True
-        )  # It is written again only if the run ends normally.
+        self.outputs.begin(self.experiment, self.inherited_events)
         data = self.experiment.data
-        if isinstance(data, EncodedTable):
-            atomic_write(
-                self.folder.path / PREPROCESSING_FILE, json.dumps(data.describe_preprocessing(), indent=1).encode()
-            )
         status = "failed"
         error: BaseException | None = None
-        final_folder = self.destination or self.folder.path
-        self.start_event = build_run_started_event(
-            self.experiment, self.run_id, self.scenario_hash, final_folder, self.store, text
-        )
-        self.recorder.emit(self.start_event)
         if self.inherited_events is not None and (branch := self.experiment.branch):
-            self.recorder.inherit(self.inherited_events, skipped=ConsoleSink)
-            self._log_message_as_run_event(describe_branch(branch), kind="branch", round=branch.round)
+            self._notice(describe_branch(branch), kind="branch", round=branch.round)
         for item in list_plugins_without_source_file(self.scenario):
-            self._log_message_as_run_event(
-                f"{item}: has no source file, so fedsim cannot detect changes to it", kind="unhashed"
-            )
+            self._notice(f"{item}: has no source file, so fedsim cannot detect changes to it", kind="unhashed")
         # Validation warns about the labels of a table. It does not load the user's arrays.
         if isinstance(self.scenario.data, Npz | CustomData) and isinstance(data, Partitioned):
             for line in find_target_warnings(data):
-                self._log_message_as_run_event(line, kind="data")
+                self._notice(line, kind="data")
         with self.signals.install_handlers(), ExitStack() as shutdown:
             try:
                 # The inner `handling` turns a plain `KeyboardInterrupt` into `Stopped`, which is caught below.
@@ -276,29 +208,15 @@ class RunSession:
             finally:
                 with self.signals.defer_signals():  # A signal here would leave the folder without a summary.
                     self._report_changed_inputs()
-                    summary = self._build_summary(status, str(error) if error else None)
-                    summary = self._finish_run(summary, status)
+                    summary = build_summary(self, status, str(error) if error else None)
+                    summary = self.outputs.finish(summary, self._write_models, self._notice)
         if error is not None:
             raise error
         return summary
 
-    def _write_metadata(self) -> None:
-        experiment = self.experiment
-        write_run_metadata(
-            self.folder.path,
-            self.run_id,
-            self.scenario,
-            self.scenario_hash,
-            experiment.inputs,
-            self.destination,
-            hash_frozen_weights(experiment),
-            experiment.trainer.kernel_choice.kernel,
-            experiment.native_library,
-        )
-
     def _open_backend(self, stack: ExitStack) -> NodeGrid:
         """Start the hosts. If one lacks the native library, a new `auto` run starts them again with PyTorch."""
-        notice, work = self._log_message_as_run_event, self.scenario.client
+        notice, work = self._notice, self.scenario.client
         backend = open_training_backend(
             self.experiment, self.folder.path, self.ray, notice, self.flower, self.fork_server
         )
@@ -321,7 +239,7 @@ class RunSession:
         work = self.scenario.client
         self.scenario = replace(self.scenario, client=replace(work, rules=replace(work.rules, native=False)))
         self.experiment = replace(self.experiment, scenario=self.scenario)
-        self._write_metadata()
+        self.outputs.write_metadata(self.experiment)
 
     def _open_backend_and_train(self, shutdown: ExitStack) -> Suspendable[str]:
         """Start the workers, run the training rounds, and return the run's status, such as "completed".
@@ -390,9 +308,9 @@ class RunSession:
                 rows, count = self.folder.path / ROUNDS_FILE, self.experiment.population.num_clients
                 self.empty_run_warning = explain_run_without_participants(rows, self.scenario, count)
                 if self.empty_run_warning is not None:
-                    self._log_message_as_run_event(self.empty_run_warning, kind="empty", round=loop.last_round)
+                    self._notice(self.empty_run_warning, kind="empty", round=loop.last_round)
             if loop.stop_reason is not None:
-                self._log_message_as_run_event(loop.stop_reason, kind=loop.status, round=loop.last_round)
+                self._notice(loop.stop_reason, kind=loop.status, round=loop.last_round)
             return loop.status
 
     def _check_storage(self, grid: NodeGrid) -> None:
@@ -441,7 +359,7 @@ class RunSession:
                         self.checkpoint_location, self.run_id, self.scenario_hash, self.warn
                     )
                 checkpoint_round = self.restored_checkpoint.round if self.restored_checkpoint else 0
-                self._log_message_as_run_event(
+                self._notice(
                     f"{error}; going back to round {checkpoint_round}", kind="rollback", round=loop.last_round + 1
                 )
 
@@ -485,7 +403,7 @@ class RunSession:
             loop.cancel_background_evaluations()
             # Later rounds will be reported again. The rounds of a previous result are kept, because it may be restored.
             self.recorder.discard_rounds_after(
-                self.run_id, max(round, self.previous_result.completed_rounds if self.previous_result else 0)
+                self.run_id, max(round, self.outputs.backup.completed_rounds if self.outputs.backup else 0)
             )
             loop.csv.remove_rounds_after(round)
 
@@ -526,18 +444,13 @@ class RunSession:
         """Check before each round that the run folder is still locked by this process and still has rounds.csv."""
         assert self.csv is not None
         self.folder.check_lock_held()
-        if self.previous_result is not None and round == self.previous_result.completed_rounds:
-            self.recorder.discard_rounds_after(
-                self.run_id, round - 1
-            )  # The round may have had an extra, final evaluation.
+        if self.outputs.backup is not None and round == self.outputs.backup.completed_rounds:
+            # The round may have had an extra, final evaluation.
+            self.recorder.discard_rounds_after(self.run_id, round - 1)
         if self.csv.rewrite_file_if_missing():
-            self._log_message_as_run_event(
-                f"{ROUNDS_FILE} was removed or replaced; it was written again", kind="folder", round=round
-            )
+            self._notice(f"{ROUNDS_FILE} was removed or replaced; it was written again", kind="folder", round=round)
 
-    def _log_message_as_run_event(
-        self, text: str, kind: str = "notice", host: str | None = None, round: int | None = None
-    ) -> None:
+    def _notice(self, text: str, kind: str = "notice", host: str | None = None, round: int | None = None) -> None:
         now = (
             round
             if round is not None
@@ -554,18 +467,16 @@ class RunSession:
             try:
                 now = rehash_input_files([file])
             except ScenarioError:  # A missing file does not invalidate a finished run.
-                self._log_message_as_run_event(
+                self._notice(
                     f"{file}: can no longer be read; the run used the version that it read at the start", kind="input"
                 )
                 continue
             for line in describe_input_changes([file], now):
-                self._log_message_as_run_event(
-                    f"{line}; it changed during the run, but the run used the original version", kind="input"
-                )
+                self._notice(f"{line}; it changed during the run, but the run used the original version", kind="input")
 
     def warn(self, text: str) -> None:
         """Log a warning about the run's checkpoints or earlier results, and record it in the run's events."""
-        self._log_message_as_run_event(text, kind="checkpoint")
+        self._notice(text, kind="checkpoint")
 
     def check_machine_matches_checkpoint(self) -> None:
         """Warn if a resumed run uses other software or hardware than the process that wrote its checkpoint.
@@ -594,68 +505,11 @@ class RunSession:
                     raise ScenarioError(f"{self.folder.path}: {text}; leave out --strict to resume anyway")
                 self.warn(text)
 
-    def _build_summary(self, status: str, error: str | None) -> dict[str, Any]:
-        """Return the content of a run's summary.json, which holds the run's status and final metrics.
-
-        If the run failed, `error` is the error message.
-        """
-        loop, experiment, scenario = self.loop, self.experiment, self.scenario
-        heuristics = experiment.compute_initial_rule_metrics()[1].heuristics if loop else ()
-        # In gossip, no model is personalized, because there is no global model for it to differ from.
-        personal_names = experiment.trainer.personal_tensor_names if experiment.gossip_settings is None else ()
-        sizes = experiment.data.num_examples
-        library = experiment.native_library
-        machine = {**reproducible_numerics.set_reproducible_numerics(), "device": self.device}
-        has_built_in = loop is not None and SAMPLING_VARIANCE not in loop.latest_results.get(REPLACED, ())
-        better = list_custom_directions(loop.latest_results["final"] if loop else ())
-        return {
-            "status": status,
-            "reason": (loop.stop_reason if loop else None) or error,
-            **({"heuristics": [f"strategy.{option}" for option in heuristics]} if heuristics else {}),
-            **({} if self.empty_run_warning is None else {"empty": self.empty_run_warning}),
-            "objective_tv": summarize_bias(experiment) if loop else {},
-            **(loop.summarize_features() if loop else {}),
-            "run": self.run_id,
-            **({"parent": experiment.branch.describe()} if experiment.branch else {}),
-            "name": scenario.name,
-            "strategy": scenario.strategy.name,
-            "method": find_method_parts(scenario),
-            "seed": scenario.seed,
-            "clients": experiment.population.num_clients,
-            "client_sizes": {"min": int(sizes.min()), "max": int(sizes.max())},
-            "rounds": self.completed_rounds,
-            "scenario_hash": self.scenario_hash,
-            **({"frozen_sha256": frozen} if (frozen := experiment.trainer.frozen_sha256) else {}),
-            "inputs": [build_input_file_entry(file) for file in experiment.inputs],
-            **({"unhashed": list(unhashed)} if (unhashed := list_plugins_without_source_file(scenario)) else {}),
-            "schedule_hash": loop.schedule_hash.hexdigest() if loop else None,
-            "params_sha256": hash_params(self.results[1]) if self.results else None,
-            **({"personal_tensors": list(personal_names)} if personal_names else {}),
-            "final": loop.latest_results["final"] if loop else {},
-            **({"better": better} if better else {}),
-            **record_declarations(),
-            **({"global_model": "incomplete"} if experiment.is_global_model_untrained else {}),
-            **({"judged": dict(per_client.description)} if (per_client := experiment.client_evaluation) else {}),
-            "probe": loop.latest_results.get("probe", {}) if loop else {},
-            **(
-                summarize_sampling_variance(experiment, experiment.sampling_variance, self.folder.path / ROUNDS_FILE)
-                if has_built_in
-                else {}
-            ),
-            "timing": summarize_timing(loop.timing_history if loop else {}, self.startup_s),
-            "peak_rss_bytes": self.peak_memory_bytes or peak_rss_bytes(),
-            "engine": {**self.engine_description, "deterministic": requires_deterministic_gpu_kernels(scenario.engine)},
-            "machine": machine | ({"native_vectors": describe_vectors()} if library else {}),
-            "versions": find_software_versions(scenario) | ({"native_kernel": library} if library else {}),
-            "store": self.store,
-            "folder": os.path.abspath(self.destination or self.folder.path),
-        }
-
     def _describe_interruption(self) -> str:
         """Return how far an interrupted run got, and the command that resumes it."""
         completed = self.completed_rounds
         when = f"after round {completed} of {self.scenario.rounds}" if completed else "before the first round was done"
-        if self.previous_result is None or not self.previous_result.has_more_rounds_than_resumed_run(
+        if self.outputs.backup is None or not self.outputs.backup.has_more_rounds_than_resumed_run(
             completed, "interrupted"
         ):
             effect = "continues the run" if self.scenario.strategy.resumable else "begins again at round 1"
@@ -663,83 +517,17 @@ class RunSession:
                 when += ", but no checkpoint could be saved"
                 effect = f"begins again at round {self.last_saved_round + 1}"
             return f"{when}; fedsim resume {self.folder.path} {effect}"
-        previous = f"{self.previous_result.summary['status']} after {self.previous_result.completed_rounds} rounds"
+        previous = f"{self.outputs.backup.summary['status']} after {self.outputs.backup.completed_rounds} rounds"
         command = f"fedsim resume {self.folder.path} --rounds {self.scenario.rounds}"
         return f"{when}; the previous result was restored ({previous}); {command} continues the run"
 
-    def _finish_run(self, summary: dict[str, Any], status: str) -> dict[str, Any]:
-        """End a run: write its final model and summary.json, log that it has ended, and return the summary.
-
-        There are two exceptions:
-
-        - If a resumed run ends with fewer rounds than it had before resuming, its earlier results are restored.
-        - If this process has lost the lock on the run folder, no file is written.
-        """
-        path, unconfirmed_rounds = self.folder.path, None
-        holds_lock = self.folder.holds_lock()
-        restores_backup = (
-            holds_lock
-            and self.previous_result is not None
-            and self.previous_result.has_more_rounds_than_resumed_run(summary["rounds"], status)
-        )
-        if restores_backup and self.previous_result is not None and self.start_event is not None:
-            before = replace(self.scenario, rounds=self.previous_result.planned_rounds)
-            self.start_event = replace(self.start_event, rounds=before.rounds, scenario=dump(before))
-            summary = self.previous_result.restore(path)
-            status = str(summary["status"])
-        elif holds_lock:
-            summary, unconfirmed_rounds = self._write_results(summary)
-        self.recorder.emit(RunEnded(run=self.run_id, status=status, summary=summary))
-        self.recorder.close()
-        # Only now is the database's content final. If the spool still exists, it holds the events that are missing.
-        if self.start_event is not None and (path / ROUNDS_FILE).is_file() and not (path / SPOOL_FILE).exists():
-            unconfirmed_rounds = (
-                read_round_events(self.run_id, path / ROUNDS_FILE) if unconfirmed_rounds is None else unconfirmed_rounds
-            )
-            if unconfirmed_rounds:
-                ended = RunEnded(run=self.run_id, status=status, summary=summary)
-                # Rounds that were sent again from rounds.csv still lack their vectors.
-                rewrite_all = restores_backup or bool(summary.get("told_again"))
-                resend_rounds_to_database(
-                    self.store, self.start_event, unconfirmed_rounds, ended, rewrite_all=rewrite_all
-                )
-        if holds_lock:
-            remove_results_backup(path)
-        return summary
-
-    def _write_results(self, summary: dict[str, Any]) -> tuple[dict[str, Any], list[RoundDone]]:
-        """Write a run's final model and summary.json, and resend any rounds that are missing from the metrics database.
-
-        Returns
-        -------
-        summary : the content of summary.json.
-        rounds : the rounds that the caller must look for in the database later. The list is empty if the database is
-            already known to be complete.
-        """
-        path = self.folder.path
-        try:
-            if self.results is not None:
-                self.folder.write_params(self.results[0])
-                write_model_files(self.experiment, self.results[0], path)
-            for feature in self.loop.features if self.loop and self.loop.is_training_state_loaded else ():
-                if isinstance(feature, RunSelection):
-                    feature.save_cohorts(path / COHORTS_FILE)
-            self.recorder.flush()
-            all_rounds = read_round_events(self.run_id, path / ROUNDS_FILE)
-            missing = find_missing_rounds(self.store, self.run_id, all_rounds) if self.destination is None else []
-            resent = missing or []
-            if resent:
-                self._log_message_as_run_event(format_database_gap_warning(self.store, len(resent)), kind="store")
-                for event in resent:
-                    self.recorder.emit(event)
-            summary = write_summary(
-                path / SUMMARY_FILE, {**summary, "told_again": len(resent), CHECKSUMS_KEY: compute_file_checksums(path)}
-            )
-        except BaseException:  # For example a full disk. The database still learns that the run has ended.
-            self.recorder.emit(RunEnded(run=self.run_id, status=str(summary["status"]), summary=summary))
-            self.recorder.close()
-            raise
-        return summary, [] if missing == [] else all_rounds
+    def _write_models(self) -> None:
+        if self.results is not None:
+            self.folder.write_params(self.results[0])
+            write_model_files(self.experiment, self.results[0], self.folder.path)
+        for feature in self.loop.features if self.loop and self.loop.is_training_state_loaded else ():
+            if isinstance(feature, RunSelection):
+                feature.save_cohorts(self.folder.path / COHORTS_FILE)
 
 
 def _despite_lost_hosts(grid: NodeGrid, step: Callable[[], T]) -> T:

@@ -6,32 +6,19 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from zipfile import BadZipFile
 
-import numpy as np
 import numpy.typing as npt
 import torch
 
 from fedsim.clients.personal.trainer import find_full_model_trainer
 from fedsim.core import ScenarioError
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.core.run_files import PARAMS_FILE
 from fedsim.engine.experiment import build_experiment
-from fedsim.engine.run.folder import PARAMS_FILE, PreviousRun
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.models.modules.input_output_hooks import remove_input_output_hooks
+from fedsim.run_folder.previous_run import PreviousRun
 from fedsim.scenario.sections import SerialEngine
-
-
-def read_params(folder: Path) -> dict[str, npt.NDArray[Any]]:
-    """Return the arrays of a run's params.npz. Raise ScenarioError if it is missing or damaged."""
-    path = folder / PARAMS_FILE
-    try:
-        with open(path, "rb") as file, np.load(file, allow_pickle=False) as arrays:
-            return dict(arrays)
-    except FileNotFoundError:
-        raise ScenarioError(f"{path}: is missing; finish the run with `fedsim resume {folder}`") from None
-    except (OSError, ValueError, EOFError, BadZipFile) as error:
-        raise ScenarioError(f"{path}: is damaged; restore it, or run the scenario again") from error
 
 
 def build_trained_module(folder: Path, run: PreviousRun, arrays: Mapping[str, npt.NDArray[Any]]) -> torch.nn.Module:

@@ -127,7 +127,7 @@ def scale_server_rates(grid: CandidateValues, scenario: Scenario, label: str) ->
 
 def check_method_runs(run: PlannedRun, signals: StopSignals) -> None:
     """Try two rounds in a temporary folder, so that a broken method fails before the study starts."""
-    from fedsim.engine.run.folder import ERROR_LOG
+    from fedsim.core.run_files import ERROR_LOG
 
     short = replace(run.scenario, rounds=_CHECKED_ROUNDS, metrics=MetricsConfig(), checkpoint=None)
     with TemporaryDirectory(prefix="fedsim-") as folder:

@@ -18,7 +18,7 @@ from zipfile import ZipFile
 
 from fedsim.core import FedsimError
 from fedsim.core.config.input_files import InputFile, hash_input_file, iterate_files_in_folder
-from fedsim.engine.run.folder import RunFolder
+from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario.plugins import collect_plugin_sources
 from fedsim.study.run_execution import ExecutableRun
 from fedsim.system.files import atomic_write, reporting_disk_errors

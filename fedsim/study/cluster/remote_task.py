@@ -17,10 +17,9 @@ from typing import Any, NamedTuple
 from fedsim.analysis.run_result import RunResult
 from fedsim.backends.ray.version_check import read_software_versions
 from fedsim.core.config.input_files import using_transferred_files
-from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER
+from fedsim.core.run_files import CHECKPOINT_FOLDER, LOCK_FILE, SPOOL_FILE
 from fedsim.engine.round.pausable_training import Suspendable
-from fedsim.engine.run.folder import LOCK_FILE, RunMetadata
-from fedsim.metrics.spool import SPOOL_FILE
+from fedsim.run_folder.metadata import RunMetadata
 from fedsim.scenario.plugins import record_in_memory_plugins
 from fedsim.study.cluster.file_transfer import SentInputs, download_inputs, open_temporary_work_folder
 from fedsim.study.lanes import execute_runs_in_shared_batches

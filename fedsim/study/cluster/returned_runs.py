@@ -23,22 +23,19 @@ from typing import Any
 
 from fedsim.core import FedsimError
 from fedsim.core.config.input_files import resolve_path
-from fedsim.engine.checkpoint.location import locate_checkpoints
-from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER
-from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums
-from fedsim.engine.run.copies import find_original, separate_copy
-from fedsim.engine.run.folder import (
+from fedsim.core.run_files import (
+    CHECKPOINT_FOLDER,
     CODE_FOLDER,
     ERROR_LOG,
     LOCK_FILE,
-    METADATA_ERRORS,
     METADATA_FILE,
     RUN_OUTPUT_NAMES,
     SCENARIO_FILE,
+    SPOOL_FILE,
     SUMMARY_FILE,
-    RunFolder,
-    RunMetadata,
 )
+from fedsim.engine.checkpoint.location import locate_checkpoints
+from fedsim.engine.run.copies import find_original, separate_copy
 from fedsim.metrics.config import MetricsConfig, SinkConfig
 from fedsim.metrics.event_json import event_from_json
 from fedsim.metrics.events import Event, RunEnded, RunStarted, new_run_id
@@ -46,8 +43,11 @@ from fedsim.metrics.output_paths import OriginalRunPaths, resolve_run_database_a
 from fedsim.metrics.passwords import hide_passwords
 from fedsim.metrics.recorder import RemoteEventRecorder
 from fedsim.metrics.sinks.base import Sink
-from fedsim.metrics.spool import HEADER_START, SPOOL_FILE
-from fedsim.metrics.summary import write_summary
+from fedsim.metrics.spool import HEADER_START
+from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
+from fedsim.run_folder.formats.summary import write_summary
+from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
+from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import RayEngine, Scenario, dump, to_mapping
 from fedsim.scenario.plugins import collect_plugin_sources, record_in_memory_plugins, run_used_same_plugin_objects
 from fedsim.scenario.sections import Device, to_serial_engine

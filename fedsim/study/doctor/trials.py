@@ -82,7 +82,7 @@ class DeviceResults:
 
 def train(name: str, engine: Mapping[str, Any], **client: Any) -> Result:
     """Run one trial in a temporary folder."""
-    from fedsim.engine.run.folder import PARAMS_FILE
+    from fedsim.core.run_files import PARAMS_FILE
     from fedsim.engine.run.run import execute_run
     from fedsim.scenario import from_dict
 

@@ -14,15 +14,14 @@ from typing import Any
 import numpy.typing as npt
 
 from fedsim.core.errors import ScenarioError
+from fedsim.core.run_files import DEPLOYMENT_FILE, EVENT_LOG, METADATA_FILE, SPOOL_FILE
 from fedsim.metrics.event_json import event_from_json
-from fedsim.metrics.event_log import EVENT_LOG, decode_line
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
-from fedsim.metrics.output_paths import RUN_INFO_FILE
-from fedsim.metrics.rounds_csv import count_complete_rounds, read_rows
-from fedsim.metrics.spool import HEADER_START, SPOOL_FILE
-from fedsim.metrics.summary import read_summary
+from fedsim.metrics.spool import HEADER_START
+from fedsim.run_folder.formats.event_log import decode_line
+from fedsim.run_folder.formats.rounds import count_complete_rounds, read_rows
+from fedsim.run_folder.formats.summary import read_summary
 
-_DEPLOYMENT_FILE = "deployment.json"
 _SCENARIO_HEADER = re.compile(r"\A(?:# .*: .*\n)*")
 
 
@@ -101,7 +100,7 @@ def identify_notice(notice: Notice) -> tuple[object, ...]:
 
 def read_run_id(folder: Path) -> str | None:
     """Return the id of the run in a folder, or None if there is none."""
-    for name in (RUN_INFO_FILE, _DEPLOYMENT_FILE, "summary.json"):
+    for name in (METADATA_FILE, DEPLOYMENT_FILE, "summary.json"):
         if isinstance(run := _read_json(folder / name).get("run"), str):
             return run
     # A Flower app that was killed has no other record of its id.
@@ -112,7 +111,7 @@ def read_run_id(folder: Path) -> str | None:
 
 def read_settings(folder: Path) -> dict[str, Any]:
     """Return a run's scenario as a mapping, without loading its plugins. It is empty if there is none."""
-    scenario = (_read_json(folder / RUN_INFO_FILE) or _read_json(folder / _DEPLOYMENT_FILE)).get("scenario")
+    scenario = (_read_json(folder / METADATA_FILE) or _read_json(folder / DEPLOYMENT_FILE)).get("scenario")
     return scenario if isinstance(scenario, dict) else {}
 
 
@@ -127,7 +126,7 @@ def read_folder(
     """
     run = read_run_id(folder)
     if run is None:
-        raise ScenarioError(f"{folder}: is not a run folder, or its {RUN_INFO_FILE} is missing or damaged")
+        raise ScenarioError(f"{folder}: is not a run folder, or its {METADATA_FILE} is missing or damaged")
     summary = read_summary(folder)
     # A resumed run keeps its old summary, and a backup of it, until it ends.
     has_ended = "status" in summary and summary != _read_json(folder / ".earlier" / "summary.json")

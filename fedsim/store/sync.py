@@ -16,8 +16,8 @@ import numpy as np
 from fedsim.metrics.event_json import array_to_bytes, event_from_dict, event_to_json, hash_array, to_json_types
 from fedsim.metrics.events import Event, RolledBack
 from fedsim.metrics.passwords import hide_event_passwords, hide_nested_passwords, hide_passwords
-from fedsim.metrics.run_record import RunRecord, read_folder, read_run_id
 from fedsim.metrics.service_client import HttpStatusError, ServiceClient, ignoring_not_found
+from fedsim.run_folder.reader import RunRecord, read_folder, read_run_id
 
 log = logging.getLogger(__name__)
 

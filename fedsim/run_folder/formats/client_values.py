@@ -12,13 +12,13 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.contracts import Ids
+from fedsim.core.run_files import CLIENT_VALUES
 from fedsim.metrics.csv_escaping import escape_spreadsheet_formula
-from fedsim.metrics.scalars_csv import RoundLog
+from fedsim.run_folder.formats.scalars import RoundLog
 
 if TYPE_CHECKING:
     import pandas as pd
 
-CLIENT_VALUES = "client_values.csv"
 _ORDERINGS = ("cluster_leaves",)
 """Arrays that list the clients in some order, instead of giving a value to each."""
 

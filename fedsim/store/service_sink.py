@@ -13,17 +13,16 @@ from pathlib import Path
 from weakref import WeakSet
 
 from fedsim.core.errors import ScenarioError
+from fedsim.core.run_files import SERVICE_SPOOL_FILE
 from fedsim.metrics.events import Event, RolledBack, RunStarted
-from fedsim.metrics.run_record import read_run_id
 from fedsim.metrics.service_client import COMMAND_TIMEOUT_S, NETWORK_ERRORS, HttpStatusError, ServiceClient
 from fedsim.metrics.sinks.spooled import SenderRejectedError, SpoolingSink
 from fedsim.metrics.spool import UndeliveredEventFile
-from fedsim.metrics.sync import find_plan, send_batch, send_plan, split_events_into_batches, sync_run
+from fedsim.run_folder.reader import read_run_id
+from fedsim.store.sync import find_plan, send_batch, send_plan, split_events_into_batches, sync_run
 
 log = logging.getLogger(__name__)
 
-SERVICE_SPOOL_FILE = "spool-service.jsonl"
-"""The name of this sink's spool file in the run folder."""
 
 TIMEOUT_S = 4.0
 """The HTTP timeout in seconds. It is shorter than the wait for a flush, so events are spooled before a checkpoint."""

@@ -2,53 +2,24 @@
 
 from __future__ import annotations
 
-import logging
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER
-from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums, has_rounds_csv_changed
-from fedsim.engine.run.folder import (
+from fedsim.core.run_files import (
+    BACKED_UP_FILES,
     BACKUP_FOLDER,
-    CLIENT_MODELS_FILE,
-    COHORTS_FILE,
-    METADATA_FILE,
-    PARAMS_FILE,
-    ROUNDS_FILE,
-    SCENARIO_FILE,
-    SUMMARY_FILE,
-    RunMetadata,
-)
-from fedsim.metrics import RoundDone, RunEnded, RunStarted
-from fedsim.metrics.client_values import CLIENT_VALUES
-from fedsim.metrics.event_log import EVENT_LOG
-from fedsim.metrics.passwords import hide_passwords
-from fedsim.metrics.run_record import read_folder
-from fedsim.metrics.scalars_csv import SCALARS
-from fedsim.metrics.summary import is_summary_modified, read_summary, write_summary
-from fedsim.store.database import Store
-from fedsim.store.missing_rounds import find_missing_rounds
-from fedsim.system.files import atomic_write, create_folder_atomically
-
-log = logging.getLogger(__name__)
-
-
-FINISHED_STATUSES = ("completed", "stopped", "diverged")
-"""The statuses of a run that has nothing left to resume."""
-BACKED_UP_FILES = (
-    SCENARIO_FILE,
-    METADATA_FILE,
-    ROUNDS_FILE,
-    SCALARS,
-    CLIENT_VALUES,
+    CHECKPOINT_FOLDER,
     EVENT_LOG,
-    PARAMS_FILE,
-    CLIENT_MODELS_FILE,
-    COHORTS_FILE,
+    SUMMARY_FILE,
 )
+from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums, has_rounds_csv_changed
+from fedsim.run_folder.formats.summary import is_summary_modified, read_summary, write_summary
+from fedsim.run_folder.metadata import RunMetadata
+from fedsim.run_folder.state import FINISHED_STATUSES
+from fedsim.system.files import atomic_write, create_folder_atomically
 
 
 @dataclass(frozen=True)
@@ -127,39 +98,3 @@ class RunResultsBackup:
 def remove_results_backup(folder: Path) -> None:
     """Delete the backup of a run's earlier results, which is made when the run is resumed."""
     shutil.rmtree(folder / BACKUP_FOLDER, ignore_errors=True)
-
-
-def format_database_gap_warning(store: str | Path, count: int) -> str:
-    """Return the warning for a database that has lost some rounds of a run."""
-    return (
-        f"the database {hide_passwords(str(store))} had lost {count} rounds (removed, damaged or replaced?); "
-        "they were restored from the run's folder"
-    )
-
-
-def resend_rounds_to_database(
-    store: str, started: RunStarted, rounds: Sequence[RoundDone], ended: RunEnded, *, rewrite_all: bool = False
-) -> int:
-    """Write the rounds of a finished run that are missing from the metrics database, and return their number.
-
-    A warning reports the missing rounds. With `rewrite_all`, all rounds are written and there is no warning. This
-    option is for a run whose results were replaced by a backup of its earlier results.
-    """
-    missing = rounds if rewrite_all else find_missing_rounds(store, started.run, rounds)
-    if not missing:
-        return 0
-    try:
-        record = read_folder(Path(started.folder))
-        with Store(store) as database:
-            database.write([started, *record.describe_rounds(record.values), *record.notices.values(), ended])
-        if record.missing and not rewrite_all:
-            log.warning("%s lacks %s", started.folder, "; ".join(record.missing))
-    except Exception as error:  # No database error should fail a finished run.
-        rows = Path(started.folder) / ROUNDS_FILE
-        log.warning(
-            "the database %s lacks %d rounds of %s and cannot be written (%s)", store, len(missing), rows, error
-        )
-    else:
-        if not rewrite_all:
-            log.warning("%s", format_database_gap_warning(store, len(missing)))
-    return len(missing)

@@ -15,9 +15,14 @@ from functools import cache
 from pathlib import Path
 
 from fedsim.core.errors import DiskError
-from fedsim.metrics.client_values import CLIENT_VALUES, ClientValuesWriter
+from fedsim.core.run_files import (
+    CLIENT_VALUES,
+    SCALARS,
+)
+from fedsim.metrics.events import RoundDone
 from fedsim.metrics.registry import get_metric_or_placeholder
-from fedsim.metrics.scalars_csv import SCALARS, ClientScalarsCsvWriter
+from fedsim.run_folder.formats.client_values import ClientValuesWriter
+from fedsim.run_folder.formats.scalars import ClientScalarsCsvWriter
 from fedsim.system.files import atomic_write, build_write_error, reporting_disk_errors
 
 
@@ -242,3 +247,13 @@ def count_complete_rounds(path: Path) -> int:
 
 def _count_consecutive_rounds(rows: Sequence[Mapping[str, str]]) -> int:
     return next((index for index, row in enumerate(rows) if row.get("round") != str(index + 1)), len(rows))
+
+
+def read_round_events(run: str, path: Path) -> list[RoundDone]:
+    """Read a rounds.csv file, and return one `RoundDone` event per row."""
+    rows = read_rows(path)
+    names = [name for name in (rows[0] if rows else ()) if name != "round"]
+    return [
+        RoundDone(run=run, round=int(row["round"]), values={name: float(row[name]) for name in names if row[name]})
+        for row in rows
+    ]

@@ -16,10 +16,10 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.errors import ScenarioError
+from fedsim.core.run_files import POPULATION_FILE
 from fedsim.core.state_serialization import save_arrays
 from fedsim.system.files import reporting_disk_errors
 
-POPULATION_FILE = "population.npz"
 _TEXTS = "texts."
 
 

@@ -7,30 +7,19 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core import ScenarioError
-from fedsim.engine.branch.point import BRANCH_FILE
-from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER, hash_file
-from fedsim.engine.run.folder import (
-    ADAPTER_FOLDER,
+from fedsim.core.run_files import (
     BACKUP_FOLDER,
-    CLIENT_MODELS_FILE,
-    CODE_FOLDER,
-    COHORTS_FILE,
+    CHECKSUMMED_FILES,
+    CHECKSUMMED_FOLDERS,
     LOCK_FILE,
-    MERGED_MODEL_FOLDER,
-    METADATA_FILE,
-    PARAMS_FILE,
-    PREPROCESSING_FILE,
     ROUNDS_FILE,
-    SCENARIO_FILE,
+    SPOOL_FILE,
     SUMMARY_FILE,
 )
-from fedsim.metrics.client_values import CLIENT_VALUES
 from fedsim.metrics.event_json import event_from_json
-from fedsim.metrics.event_log import EVENT_LOG
-from fedsim.metrics.population_file import POPULATION_FILE
-from fedsim.metrics.scalars_csv import SCALARS
-from fedsim.metrics.spool import SPOOL_FILE, parse_spool_file_header
-from fedsim.metrics.summary import is_summary_modified, read_summary
+from fedsim.metrics.spool import parse_spool_file_header
+from fedsim.run_folder.formats.summary import is_summary_modified, read_summary
+from fedsim.system.files import hash_file
 
 CHECKSUMS_KEY = "files"
 """The key in summary.json that holds the sha256 of the folder's files."""
@@ -38,22 +27,8 @@ CHECKSUMS_KEY = "files"
 
 def compute_file_checksums(folder: Path) -> dict[str, str]:
     """Return the sha256 of the run's files by relative path. Error logs and the summary itself are excluded."""
-    names = (
-        SCENARIO_FILE,
-        METADATA_FILE,
-        ROUNDS_FILE,
-        SCALARS,
-        CLIENT_VALUES,
-        EVENT_LOG,
-        PARAMS_FILE,
-        CLIENT_MODELS_FILE,
-        PREPROCESSING_FILE,
-        POPULATION_FILE,
-        BRANCH_FILE,
-    )
-    paths = [path for name in (*names, COHORTS_FILE) if (path := folder / name).is_file()]
-    folders = (CODE_FOLDER, ADAPTER_FOLDER, MERGED_MODEL_FOLDER, CHECKPOINT_FOLDER)
-    paths += sorted(path for name in folders for path in (folder / name).rglob("*") if path.is_file())
+    paths = [path for name in CHECKSUMMED_FILES if (path := folder / name).is_file()]
+    paths += sorted(path for name in CHECKSUMMED_FOLDERS for path in (folder / name).rglob("*") if path.is_file())
     return {path.relative_to(folder).as_posix(): hash_file(path) for path in paths}
 
 

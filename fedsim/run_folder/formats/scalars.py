@@ -16,7 +16,6 @@ import numpy.typing as npt
 
 from fedsim.system.files import atomic_write, reporting_disk_errors
 
-SCALARS = "scalars.csv"
 HEADER = "round,client,scalars\n"
 Numbers = npt.NDArray[np.float32]
 

@@ -20,13 +20,13 @@ from typing import Any
 
 import numpy.typing as npt
 
+from fedsim.core.run_files import EVENT_LOG
 from fedsim.metrics.event_json import array_from_bytes, array_to_bytes, event_from_dict, event_to_json
 from fedsim.metrics.events import Evaluated, Event, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.spool import trim_unfinished_line
 
 log = logging.getLogger(__name__)
 
-EVENT_LOG = "events.jsonl"
 LARGE_ARRAY_BYTES = 4096
 UNCOMPRESSED_BYTES = 2**22
 """Writing this much takes less time than importing pyarrow, so compression begins only afterward."""

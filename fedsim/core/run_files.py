@@ -1,0 +1,54 @@
+"""The names in a run's folder, and what is done with each. `fedsim.run_folder` reads and writes them."""
+
+SCENARIO_FILE = "scenario.yaml"
+METADATA_FILE = ".run.json"
+DEPLOYMENT_FILE = "deployment.json"
+"""What a Flower deployment has in place of the scenario and the metadata."""
+SUMMARY_FILE = "summary.json"
+ROUNDS_FILE = "rounds.csv"
+SCALARS = "scalars.csv"
+CLIENT_VALUES = "client_values.csv"
+EVENT_LOG = "events.jsonl"
+PARAMS_FILE = "params.npz"
+CLIENT_MODELS_FILE = "clients.npy"
+COHORTS_FILE = "cohorts.npz"
+"""The clients that a selector chose in each round, as a schedule file."""
+POPULATION_FILE = "population.npz"
+BRANCH_FILE = "branch.npz"
+PREPROCESSING_FILE = "preprocessing.json"
+LOCK_FILE = ".lock"
+ERROR_LOG = "error.log"
+RAY_LOG = "ray.log"
+SPOOL_FILE = "spool.jsonl"
+SERVICE_SPOOL_FILE = "spool-service.jsonl"
+CODE_FOLDER = "code"
+ADAPTER_FOLDER = "adapter"
+MERGED_MODEL_FOLDER = "merged"
+CHECKPOINT_FOLDER = "checkpoints"
+MANIFEST_FILE = "manifest.json"
+"""The file in each checkpoint that names its run."""
+BACKUP_FOLDER = ".earlier"
+
+ROUND_TABLES = (ROUNDS_FILE, SCALARS, CLIENT_VALUES)
+"""The files whose lines begin with their round."""
+_RESULTS = (SCENARIO_FILE, METADATA_FILE, *ROUND_TABLES, EVENT_LOG, PARAMS_FILE, CLIENT_MODELS_FILE)
+BACKED_UP_FILES = (*_RESULTS, COHORTS_FILE)
+"""What a resumed run overwrites, and therefore keeps in `BACKUP_FOLDER` until it ends."""
+CHECKSUMMED_FILES = (*_RESULTS, PREPROCESSING_FILE, POPULATION_FILE, BRANCH_FILE, COHORTS_FILE)
+CHECKSUMMED_FOLDERS = (CODE_FOLDER, ADAPTER_FOLDER, MERGED_MODEL_FOLDER, CHECKPOINT_FOLDER)
+RUN_OUTPUT_NAMES = (
+    *CHECKSUMMED_FILES,
+    *CHECKSUMMED_FOLDERS,
+    SUMMARY_FILE,
+    LOCK_FILE,
+    ERROR_LOG,
+    BACKUP_FOLDER,
+    RAY_LOG,
+    SPOOL_FILE,
+    SERVICE_SPOOL_FILE,
+    "spool-service.refused",
+    "memory",
+    "tensorboard",
+    "wandb",
+)
+"""All that a run writes into its folder. `--overwrite` removes only these."""

@@ -1,0 +1,142 @@
+"""Begin and end a run's records: in its folder, its database and its other sinks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from fedsim.core.run_files import (
+    ROUNDS_FILE,
+    SPOOL_FILE,
+)
+from fedsim.data.reading.table_encoding import EncodedTable
+from fedsim.engine.experiment import Experiment
+from fedsim.engine.run.frozen_weights import hash_frozen_weights
+from fedsim.engine.run.plugin_files import copy_plugin_sources
+from fedsim.engine.run.run_description import (
+    build_run_started_event,
+    describe_population,
+    format_scenario_header,
+)
+from fedsim.metrics import RunEnded
+from fedsim.metrics.events import Event
+from fedsim.metrics.output_paths import resolve_run_database_address
+from fedsim.metrics.recorder import RunEventRecorder
+from fedsim.metrics.sinks.base import Sink
+from fedsim.metrics.sinks.console import ConsoleSink
+from fedsim.run_folder.backup import RunResultsBackup, remove_results_backup
+from fedsim.run_folder.formats.event_log import EventLog
+from fedsim.run_folder.formats.rounds import read_round_events
+from fedsim.run_folder.metadata import write_run_metadata
+from fedsim.run_folder.writer import RunFolder
+from fedsim.scenario import Scenario, dump
+from fedsim.store.missing_rounds import find_missing_rounds, format_database_gap_warning, resend_rounds_to_database
+from fedsim.store.sink import DatabaseSink, LocalBufferFileSink
+
+
+class RunOutputs:
+    """The records of one session. `RunSession` describes the parameters."""
+
+    def __init__(
+        self,
+        scenario: Scenario,
+        folder: RunFolder,
+        run: str,
+        hash: str,
+        sinks: Sequence[Sink],
+        destination: Path | None,
+    ) -> None:
+        self._scenario = scenario
+        self._folder = folder
+        self._run = run
+        self._hash = hash
+        self._destination = destination
+        self.home = destination or folder.path
+        self.store = resolve_run_database_address(
+            folder.path, scenario.metrics.store, destination and destination.absolute().parent
+        )
+        database = (DatabaseSink if destination is None else LocalBufferFileSink)(self.store, folder.path / SPOOL_FILE)
+        self.recorder = RunEventRecorder([database, *sinks, *scenario.metrics.open(folder.path)], EventLog(folder.path))
+        self.backup: RunResultsBackup | None = None
+
+    def begin(self, experiment: Experiment, inherited: Iterable[Event] | None) -> None:
+        """Back up an earlier result, describe the run, and record the results that a branch has `inherited`."""
+        folder = self._folder
+        self.backup = folder.set_results_aside()
+        text = dump(self._scenario)
+        folder.write_scenario(format_scenario_header(experiment, self._hash) + text)
+        self.write_metadata(experiment)
+        copy_plugin_sources(folder, self._scenario)
+        if self.backup is None:
+            describe_population(experiment, folder.path)
+        if isinstance(experiment.data, EncodedTable):
+            folder.write_preprocessing(experiment.data.describe_preprocessing())
+        self._started = build_run_started_event(experiment, self._run, self._hash, self.home, self.store, text)
+        self.recorder.emit(self._started)
+        if inherited is not None:
+            self.recorder.inherit(inherited, skipped=ConsoleSink)
+
+    def write_metadata(self, experiment: Experiment) -> None:
+        """Record what a resume must know, such as the kernel."""
+        write_run_metadata(
+            self._folder.path,
+            self._run,
+            experiment.scenario,
+            self._hash,
+            experiment.inputs,
+            self._destination,
+            hash_frozen_weights(experiment),
+            experiment.trainer.kernel_choice.kernel,
+            experiment.native_library,
+        )
+
+    def finish(
+        self, summary: dict[str, Any], write_models: Callable[[], None], notice: Callable[[str, str], None]
+    ) -> dict[str, Any]:
+        """Write the models and the summary, close the sinks, and return the stored summary.
+
+        A resumed run that got less far than before gets its earlier results back. Without the lock, no file is written.
+        """
+        path, backup = self._folder.path, self.backup
+        holds_lock = self._folder.holds_lock()
+        is_indexed = is_restored = False
+        try:
+            if holds_lock and backup and backup.has_more_rounds_than_resumed_run(summary["rounds"], summary["status"]):
+                before = replace(self._scenario, rounds=backup.planned_rounds)
+                self._started = replace(self._started, rounds=before.rounds, scenario=dump(before))
+                summary = backup.restore(path)
+                is_restored = True
+            elif holds_lock:
+                write_models()
+                resent = self._resend_lost_rounds(notice)
+                is_indexed = resent == 0
+                summary = self._folder.write_summary({**summary, "told_again": resent or 0})
+        finally:
+            # Even on a full disk, the database learns that the run has ended.
+            ended = RunEnded(run=self._run, status=str(summary["status"]), summary=summary)
+            self.recorder.emit(ended)
+            self.recorder.close()
+        # Only now is the database's content final. If the spool still exists, it holds the events that are missing.
+        if not is_indexed and not (path / SPOOL_FILE).exists():
+            rounds = read_round_events(self._run, path / ROUNDS_FILE)
+            # Rounds that were sent again from rounds.csv still lack their vectors.
+            rewrite_all = is_restored or bool(summary.get("told_again"))
+            resend_rounds_to_database(self.store, self._started, rounds, ended, rewrite_all=rewrite_all)
+        if holds_lock:
+            remove_results_backup(path)
+        return summary
+
+    def _resend_lost_rounds(self, notice: Callable[[str, str], None]) -> int | None:
+        """Return how many rounds the database had lost, or None if it does not answer."""
+        self.recorder.flush()
+        if self._destination is not None:
+            return 0
+        rounds = read_round_events(self._run, self._folder.path / ROUNDS_FILE)
+        missing = find_missing_rounds(self.store, self._run, rounds)
+        if missing:
+            notice(format_database_gap_warning(self.store, len(missing)), "store")
+            for event in missing:
+                self.recorder.emit(event)
+        return None if missing is None else len(missing)

@@ -1,0 +1,1 @@
+from fedsim.run_folder.formats.summary import *

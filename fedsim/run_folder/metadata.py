@@ -1,0 +1,208 @@
+""".run.json: a run's id, scenario and inputs, the folder's format with its migrations, and the run's behaviors."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from fedsim.core.behaviors import KERNELS_OF_0_3, RELEASES, Behaviors
+from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
+from fedsim.core.errors import InputsChangedError
+from fedsim.core.file_formats import KEY, VersionedFormat
+from fedsim.core.local_training import TUNED_KERNELS
+from fedsim.core.run_files import (
+    METADATA_FILE,
+)
+from fedsim.metrics import output_paths
+from fedsim.scenario import Scenario, find_parent_container, to_mapping
+from fedsim.scenario.numerical_fixes import describe_numerical_fixes
+from fedsim.system.files import atomic_write
+
+
+def _upgrade_run_metadata_from_format_1(metadata: dict[str, Any]) -> dict[str, Any]:
+    """Upgrade the content of a run's metadata file (.run.json) from format 1 to format 2.
+
+    Format 1 is that of release 0.1, which recorded neither the input files nor the scenario's hash.
+    """
+    return {"inputs": None, "scenario_hash": None, **metadata, "first_format": 1}
+
+
+# Formats from 3 on need no conversion. Each marks the runs that read and round as one release does.
+RUN_FORMAT = VersionedFormat("run folder", (_upgrade_run_metadata_from_format_1, dict, dict, dict, dict, dict, dict))
+KERNEL_RULES = 2
+"""Marks a run that chooses its PyTorch kernel as release 0.4 does. Later changes follow from the folder's format."""
+METADATA_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
+"""The exceptions that reading a run's metadata file (.run.json) raises if the file is missing or damaged."""
+
+
+@dataclass(frozen=True)
+class FrozenWeightsHash:
+    """The hash of a custom model's frozen tensors, and the software and processor type that built the model."""
+
+    sha256: str
+    built_with: str
+
+
+def write_run_metadata(
+    folder: Path,
+    run: str,
+    scenario: Scenario,
+    hash: str,
+    inputs: Sequence[HashedInputFile],
+    home: Path | None = None,
+    frozen: FrozenWeightsHash | None = None,
+    kernel: str | None = None,
+    library: str | None = None,
+) -> None:
+    """Write a run's metadata file (.run.json), which `fedsim resume` reads.
+
+    The file holds the run's scenario, the path of its folder, and the hashes of its input files.
+
+    Parameters
+    ----------
+    home : if the run executes on another machine, the path to which its folder will be copied.
+    kernel : the name of the implementation of local training that the run uses on a CPU.
+    library : the version of the native library, if that is the kernel.
+    """
+    first_format, kernel_rules = RUN_FORMAT.version, KERNEL_RULES
+    with suppress(*METADATA_ERRORS):
+        began = RunMetadata.read(folder)
+        first_format, kernel_rules = began.first_format, began.kernel_rules
+    metadata = {
+        KEY: RUN_FORMAT.version,
+        "first_format": first_format,
+        "run": run,
+        "began": output_paths.OriginalRunPaths.read(folder, home),
+        "folder": os.path.abspath(home or folder),
+        "scenario": to_mapping(scenario),
+        "scenario_hash": hash,
+        "cpu_kernel": kernel,
+        "native_library": library,
+        "kernel_rules": kernel_rules,
+        **({} if frozen is None else {"frozen_weights": asdict(frozen)}),
+        "inputs": [asdict(i) for i in inputs],
+    }
+    atomic_write(folder / METADATA_FILE, json.dumps(metadata, indent=1).encode())
+
+
+@dataclass(frozen=True)
+class RunMetadata:
+    """The content of a run's metadata file (.run.json), which records what is needed to resume the run.
+
+    Attributes
+    ----------
+    run : the id of the run.
+    scenario : the scenario with which the run began, as a mapping.
+    inputs, scenario_hash : the input files and the scenario's hash. None if release 0.1 wrote the file.
+    first_format : the version of the run folder's file format when the run began. Resuming does not change it.
+    folder : where the run folder was when the file was written, if that is known.
+    frozen : the hash of the model's frozen weights. None if there are none, or if release 0.1 or 0.2 wrote the file.
+    kernel : the implementation of local training that the run uses on a CPU. None if it was not recorded.
+    kernel_rules : the version of the rules for choosing kernels when the run began.
+    library : the version of the native library, if the run trains with it.
+    """
+
+    run: str
+    scenario: Mapping[str, Any]
+    inputs: tuple[HashedInputFile, ...] | None
+    scenario_hash: str | None
+    first_format: int = RUN_FORMAT.version
+    folder: str | None = None
+    frozen: FrozenWeightsHash | None = None
+    kernel: str | None = None
+    kernel_rules: int = KERNEL_RULES
+    library: str | None = None
+
+    @classmethod
+    def read(cls, folder: Path) -> RunMetadata:
+        """Read the metadata file (.run.json) in a run folder.
+
+        Raises
+        ------
+        NewerFormatError : a newer fedsim wrote the file.
+        OSError, ValueError and others : the file is missing or damaged. Catch the tuple `METADATA_ERRORS` for all.
+        """
+        metadata = RUN_FORMAT.upgrade(json.loads((folder / METADATA_FILE).read_text(encoding="utf-8")), folder)
+        inputs, frozen = metadata.get("inputs"), metadata.get("frozen_weights")
+        if not isinstance(metadata["scenario"], dict) or not isinstance(metadata["scenario"]["folder"], str):
+            raise TypeError(f"`scenario` in {METADATA_FILE} must be a mapping with a `folder`")
+        if not isinstance(metadata["scenario"]["memory"], dict):
+            raise TypeError(f"`scenario.memory` in {METADATA_FILE} must be a mapping")
+        if int(metadata["first_format"]) not in RELEASES:
+            raise ValueError(f"`first_format` in {METADATA_FILE} is unknown")
+        run_folder = metadata.get("folder") or (metadata.get("began") or [None])[-1]
+        return cls(
+            str(metadata["run"]),
+            metadata["scenario"],
+            None if inputs is None else tuple(_parse_input_file_entry(record) for record in inputs),
+            metadata.get("scenario_hash"),
+            int(metadata["first_format"]),
+            None if run_folder is None else str(run_folder),
+            None if frozen is None else FrozenWeightsHash(str(frozen["sha256"]), str(frozen["built_with"])),
+            metadata.get("cpu_kernel"),
+            int(metadata.get("kernel_rules", 1)),
+            metadata.get("native_library"),
+        )
+
+    @property
+    def behaviors(self) -> Behaviors:
+        """The behaviors of the release that began the run."""
+        return Behaviors.of_format(self.first_format)
+
+    @property
+    def rules(self) -> Behaviors:
+        """The run's behaviors, without the kernels that it did not begin with."""
+        rules = self.behaviors & Behaviors(native=self.kernel == "native")
+        if self.kernel_rules < KERNEL_RULES:
+            return replace(rules & KERNELS_OF_0_3, tuned_convolutions=self.kernel in TUNED_KERNELS)
+        return rules
+
+    def describe_bug_fixes_since_run(self, scenario: Scenario) -> list[str]:
+        """Describe each numerical bug fix that was released after this run began and that affects its results."""
+        return describe_numerical_fixes(scenario, self.first_format)
+
+    def apply_old_fedsim_version_defaults(self, scenario: Scenario) -> Scenario:
+        """Return the scenario with the default values of the fedsim release that started this run.
+
+        Release 0.1 never rescaled the clients' stored updates when the learning rate changed.
+        """
+        if "of" in self.scenario["memory"]:
+            return scenario
+        return replace(scenario, memory=replace(scenario.memory, of="update"))
+
+    def reject_changed_inputs(self, folder: Path, now: Sequence[HashedInputFile]) -> None:
+        """Raise InputsChangedError if an input file of a run, such as its dataset, has changed since the run began."""
+        lines = describe_input_changes(self.inputs or (), now)
+        if lines:
+            text = "it changed since the run began; restore it, or start a new run with `fedsim run`"
+            raise InputsChangedError("\n".join(f"{folder}: {line}; {text}" for line in lines))
+
+    def update_input_paths(self, scenario: Scenario, inputs: Sequence[HashedInputFile]) -> Mapping[str, Any]:
+        """Return the run's original scenario with the current paths of its input files, which may have been moved."""
+        # A deep copy, because nested keys are overwritten.
+        moved: dict[str, Any] = json.loads(json.dumps(self.scenario))
+        if not self.inputs:
+            return moved
+        now = to_mapping(scenario)
+        for key in {file.key for file in self.inputs} & {file.key for file in inputs}:
+            (recorded_section, name), (current_section, _) = (
+                find_parent_container(moved, key),
+                find_parent_container(now, key),
+            )
+            recorded_section[name] = current_section[name]
+        return {**moved, "folder": scenario.folder}
+
+
+def _parse_input_file_entry(entry: Mapping[str, Any]) -> HashedInputFile:
+    signature = entry["signature"]
+    size, changed, touched, inode = signature or (0, 0, 0, 0)
+    key = tuple(str(name) for name in entry["key"])
+    path, digest = str(entry["path"]), str(entry["sha256"])
+    return HashedInputFile(
+        key, str(entry["role"]), path, digest, (size, changed, touched, inode) if signature else None
+    )

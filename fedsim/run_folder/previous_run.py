@@ -1,0 +1,223 @@
+"""Load a stored run's scenario to resume, branch or verify it, and reject what has changed since."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from fedsim.core import ScenarioError
+from fedsim.core.behaviors import is_earlier_format
+from fedsim.core.config.input_files import HashedInputFile, rehash_input_files
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.core.run_files import (
+    METADATA_FILE,
+    ROUNDS_FILE,
+    SCENARIO_FILE,
+)
+from fedsim.run_folder.formats.branch import BranchPoint
+from fedsim.run_folder.formats.rounds import count_complete_rounds
+from fedsim.run_folder.metadata import (
+    METADATA_ERRORS,
+    FrozenWeightsHash,
+    RunMetadata,
+)
+from fedsim.scenario import Scenario, find_parent_container, from_dict, hash_input_files, load, override, to_mapping
+from fedsim.scenario.hashing import list_current_and_legacy_hashes
+from fedsim.scenario.raw_scenario import Overrides
+
+PLACEMENT_KEYS = ("engine.address", "engine.capacity_timeout_s", "engine.device", "engine.hosts")
+"""The scenario keys that say where a run trains. They may be edited before resuming, as machines may be gone."""
+
+
+@dataclass(frozen=True)
+class PreviousRun:
+    """A run that was started earlier, as read from its folder in order to resume or verify it.
+
+    `planned_rounds` is the number of rounds that the run was set to have before the user extended it.
+    """
+
+    run_id: str
+    scenario: Scenario
+    scenario_hash: str
+    planned_rounds: int
+    inputs: tuple[HashedInputFile, ...] = ()
+    unhashed_inputs: tuple[str, ...] = ()
+    """The input files whose content is unknown, because release 0.1 did not hash them."""
+    bug_fix_warnings: tuple[str, ...] = ()
+    """Descriptions of the numerical bug fixes that were released after the run began and that affect its results."""
+    first_format: int | None = None
+    """The format of the run folder when the run began. None stands for the current one."""
+    frozen_weights: FrozenWeightsHash | None = None
+    """The hash of the model's frozen weights when the run began."""
+    library: str | None = None
+    """The version of the native library that the run needs, if any."""
+    branch: BranchPoint | None = None
+
+    @property
+    def began_in_old_format(self) -> bool:
+        """Whether an earlier release began the run."""
+        return is_earlier_format(self.first_format)
+
+    def extend_scenario_to_rounds(self, rounds: int) -> Scenario:
+        """Return the run's scenario extended to `rounds` rounds. Raise ScenarioError if that would remove rounds."""
+        if rounds < self.scenario.rounds:
+            raise ScenarioError(
+                f"--rounds {rounds}: the run already has {self.scenario.rounds} rounds, and rounds can only be added"
+            )
+        return replace(self.scenario, rounds=rounds)
+
+    def should_have_checkpoint(self, folder: Path) -> bool:
+        """Return whether the run has completed enough rounds, according to rounds.csv, to have written a checkpoint."""
+        every = self.scenario.checkpoint and self.scenario.checkpoint.every
+        rows = folder / ROUNDS_FILE
+        return bool(every and rows.is_file() and count_complete_rounds(rows) > every)
+
+    def find_round_to_rerun_when_extending(self, longer: Scenario) -> int | None:
+        """Return the round that must run again when the user adds rounds to a finished run, or None if there is none.
+
+        A run always evaluates the model in its final round, even if no evaluation is scheduled there. Such a round is
+        repeated without the evaluation. The results then equal those of a run that was longer from the start.
+        """
+        was_last = longer.rounds > self.planned_rounds and self.planned_rounds % longer.evaluate.every
+        return self.planned_rounds if was_last else None
+
+
+def read_previous_run(folder: Path) -> PreviousRun:
+    """Read an earlier run's scenario and metadata from its folder, in order to resume or verify the run.
+
+    The folder may have been moved, and the user may have increased `rounds` in its scenario.yaml.
+
+    Raises
+    ------
+    InputsChangedError : the content of an input file has changed.
+    NewerFormatError : a newer fedsim wrote the folder.
+    ScenarioError : there is no run, or something else in its scenario was edited.
+    """
+    path = folder / SCENARIO_FILE
+    try:
+        metadata = RunMetadata.read(folder)
+    except METADATA_ERRORS as error:
+        raise ScenarioError(
+            f"{folder}: cannot be resumed, because its {METADATA_FILE} is missing or damaged"
+        ) from error
+    try:
+        now, inputs = _load_scenario_and_hash_inputs(path, metadata)
+    except ScenarioError:
+        moved = _load_moved_run(folder, metadata)
+        if moved is None:
+            _check_input_files_unchanged(folder, metadata)
+            raise
+        now, inputs, metadata = moved
+    metadata.reject_changed_inputs(folder, inputs if metadata.inputs is not None else ())
+    now = metadata.apply_old_fedsim_version_defaults(now)
+    try:
+        scenario_folder = now.folder if metadata.inputs else metadata.scenario["folder"]
+        with loading_saved_scenario(first_format=metadata.first_format):
+            before = from_dict(metadata.update_input_paths(now, inputs), folder=scenario_folder)
+        before = metadata.apply_old_fedsim_version_defaults(before)
+    except (KeyError, TypeError, IndexError, ValueError, OverflowError, RecursionError, ScenarioError) as error:
+        raise ScenarioError(f"{folder}: cannot be resumed, because its {METADATA_FILE} is damaged") from error
+    lines = describe_scenario_differences(to_mapping(before), to_mapping(replace(now, rounds=before.rounds)))
+    changed = [line for line in lines if line.partition(":")[0] not in PLACEMENT_KEYS]
+    if changed or now.rounds < before.rounds:
+        changed += [f"rounds: was {before.rounds}, now {now.rounds}"] if now.rounds < before.rounds else []
+        text = "only more rounds may be added to a run; undo the change, and use `fedsim branch` or `fedsim run`"
+        raise ScenarioError("\n".join(f"{path}: {line}; {text}" for line in changed))
+    current, *earlier = list_current_and_legacy_hashes(now, inputs)
+    # A run and its checkpoints keep the hash with which the run began. Only release 0.1 did not record it.
+    stored = metadata.scenario_hash or earlier[-1]
+    return PreviousRun(
+        metadata.run,
+        replace(now, client=replace(now.client, rules=metadata.rules)),
+        stored if stored in earlier else current,
+        before.rounds,
+        inputs,
+        unhashed_inputs=tuple(map(str, inputs)) if metadata.inputs is None else (),
+        bug_fix_warnings=tuple(metadata.describe_bug_fixes_since_run(now)),
+        first_format=metadata.first_format,
+        frozen_weights=metadata.frozen,
+        library=metadata.library,
+        branch=None if now.branch is None else BranchPoint.read(folder),
+    )
+
+
+def _load_scenario_and_hash_inputs(
+    path: Path, metadata: RunMetadata, overrides: Overrides = ()
+) -> tuple[Scenario, tuple[HashedInputFile, ...]]:
+    with loading_saved_scenario(first_format=metadata.first_format):
+        scenario = load(path, overrides)
+        return scenario, hash_input_files(scenario, metadata.inputs or ())
+
+
+def _load_moved_run(
+    folder: Path, metadata: RunMetadata
+) -> tuple[Scenario, tuple[HashedInputFile, ...], RunMetadata] | None:
+    """Load a run whose folder was moved together with its input files, and update the files' paths in its metadata."""
+    before = Path(metadata.scenario["folder"])
+    for candidate in _guess_moved_scenario_folders(before, metadata.folder, Path(os.path.abspath(folder))):
+        overrides: list[tuple[str, Any]] = [("folder", str(candidate))]
+        for key in {file.key for file in metadata.inputs or ()}:
+            with suppress(KeyError, IndexError, TypeError, ValueError):  # Damaged metadata is reported later.
+                section, name = find_parent_container(metadata.scenario, key)
+                if os.path.isabs(section[name]):
+                    moved_path = os.path.normpath(candidate / os.path.relpath(section[name], before))
+                    overrides += [(".".join(key), moved_path)] if os.path.exists(moved_path.partition(":")[0]) else []
+        with suppress(ScenarioError):
+            scenario, inputs = _load_scenario_and_hash_inputs(folder / SCENARIO_FILE, metadata, overrides)
+            return scenario, inputs, replace(metadata, scenario={**metadata.scenario, "folder": scenario.folder})
+    return None
+
+
+def _guess_moved_scenario_folders(before: Path, run_before: str | None, run_now: Path) -> Iterator[Path]:
+    """Yield likely new locations of the folder with a run's scenario file and data, after the run folder was moved.
+
+    The guesses assume that both folders were moved together.
+    """
+    if run_before is not None:
+        yield Path(os.path.normpath(run_now / os.path.relpath(before, run_before)))
+        return
+    # Release 0.1 did not record where the run folder was. Try each ending of the old path below each parent folder.
+    for parent in run_now.parents:
+        endings = (parent.joinpath(*before.parts[start:]) for start in range(1, len(before.parts) + 1))
+        yield from filter(Path.is_dir, endings)
+
+
+def reject_changed_overrides_on_resume(folder: Path, scenario: Scenario, overrides: Overrides) -> None:
+    """Raise ScenarioError if the overrides passed again to `fedsim.resume` would change the run's scenario."""
+    if not overrides:
+        return
+    lines = list(describe_scenario_differences(to_mapping(scenario), to_mapping(override(scenario, overrides))))
+    if lines:
+        raise ScenarioError(
+            "\n".join(f"{folder}: {line}; pass the same value as in the original run" for line in lines)
+        )
+
+
+def _check_input_files_unchanged(folder: Path, metadata: RunMetadata) -> None:
+    """Raise InputsChangedError if an input file of a run, such as its dataset, has changed since the run began.
+
+    This is called when the scenario of a resumed run fails to load, to report the likely cause.
+    """
+    try:
+        inputs = rehash_input_files(metadata.inputs or ())
+    except ScenarioError:  # The file is missing, and the original error says so.
+        return
+    metadata.reject_changed_inputs(folder, inputs)
+
+
+def describe_scenario_differences(before: Mapping[str, Any], after: Mapping[str, Any], path: str = "") -> Iterator[str]:
+    """Yield a line for every key in which two scenarios differ.
+
+    >>> list(describe_scenario_differences({"a": {"b": 1}, "c": float("nan")}, {"a": {"b": 2}, "c": float("nan")}))
+    ['a.b: was 1, now 2']
+    """
+    for key in sorted({*before, *after}):
+        left, right, full_key = before.get(key), after.get(key), f"{path}.{key}" if path else key
+        if isinstance(left, Mapping) and isinstance(right, Mapping):
+            yield from describe_scenario_differences(left, right, full_key)
+        elif left != right and repr(left) != repr(right):  # Comparing `repr` makes NaN equal to NaN.
+            yield f"{full_key}: was {left!r}, now {right!r}"

@@ -1,0 +1,154 @@
+"""Lock a run's folder, and write its files."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import time
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.core import DiskError, LockedError
+from fedsim.core.run_files import (
+    CLIENT_MODELS_FILE,
+    LOCK_FILE,
+    PARAMS_FILE,
+    PREPROCESSING_FILE,
+    RUN_OUTPUT_NAMES,
+    SCENARIO_FILE,
+    SUMMARY_FILE,
+)
+from fedsim.core.state_serialization import save_arrays
+from fedsim.run_folder.backup import RunResultsBackup
+from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
+from fedsim.run_folder.formats.summary import write_summary
+from fedsim.system.files import atomic_write, remove_temporary_files, reporting_disk_errors
+from fedsim.system.process_resources import lock_file
+
+
+class RunFolder:
+    """The folder with a run's results. This process locks it until `release`, so that no other run writes to it."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._lock_file = os.fspath(path / LOCK_FILE)  # Computed once, because `holds_lock` is called in every round.
+        self._lock = _acquire_lock(path)
+        while not self.holds_lock():  # The previous owner removed the file between our open and our lock.
+            os.close(self._lock)
+            self._lock = _acquire_lock(path)
+        os.ftruncate(self._lock, 0)
+        os.write(self._lock, str(os.getpid()).encode())
+
+    def clear(self) -> None:
+        """Remove the files that a run writes, except the lock. The user's other files stay."""
+        for name in RUN_OUTPUT_NAMES:
+            if name != LOCK_FILE:
+                _remove_path(self.path / name)
+        remove_temporary_files(self.path)
+
+    def release(self) -> None:
+        """Unlock the run folder, so that another process can write to it."""
+        if self.holds_lock():
+            # Remove the file before closing it. Afterward, it may already belong to the next owner.
+            (self.path / LOCK_FILE).unlink(missing_ok=True)
+        os.close(self._lock)
+
+    def holds_lock(self) -> bool:
+        """Return whether this process still holds the lock on the run folder. This is cheap enough for every round."""
+        try:
+            on_disk = os.stat(self._lock_file)
+        except OSError:
+            return False
+        opened = os.fstat(self._lock)
+        return (on_disk.st_dev, on_disk.st_ino) == (opened.st_dev, opened.st_ino)
+
+    def check_lock_held(self) -> None:
+        """Raise an error if this process may no longer write to the folder.
+
+        Raises
+        ------
+        DiskError : the folder was removed or moved.
+        LockedError : the lock was removed or replaced, so another process may be writing.
+        """
+        if self.holds_lock():
+            return
+        if not self.path.is_dir():
+            raise DiskError(f"{self.path}: the run's folder was removed during the run")
+        raise LockedError(
+            f"{self.path / LOCK_FILE}: the lock file was removed or replaced, so the run stops writing here"
+        )
+
+    def get_path(self, name: str) -> Path:
+        """Return the path of the file `name` in the run folder."""
+        return self.path / name
+
+    def set_results_aside(self) -> RunResultsBackup | None:
+        """Back up the results of an earlier session, if there are any. Call this before any other write."""
+        backup = RunResultsBackup.back_up(self.path)
+        # It is written again only if the run ends normally.
+        self.get_path(CLIENT_MODELS_FILE).unlink(missing_ok=True)
+        return backup
+
+    def write_scenario(self, text: str) -> None:
+        """Write the scenario, without which a run cannot be resumed."""
+        atomic_write(self.get_path(SCENARIO_FILE), text.encode())
+
+    def write_preprocessing(self, description: Mapping[str, Any]) -> None:
+        """Write the names of the classes, and how the inputs were imputed, encoded and scaled."""
+        atomic_write(self.get_path(PREPROCESSING_FILE), json.dumps(description, indent=1).encode())
+
+    def write_summary(self, summary: Mapping[str, Any]) -> dict[str, Any]:
+        """Write the summary with the checksums of all other files, and return it."""
+        return write_summary(self.get_path(SUMMARY_FILE), {**summary, CHECKSUMS_KEY: compute_file_checksums(self.path)})
+
+    def write_params(self, arrays: Mapping[str, npt.NDArray[Any]]) -> None:
+        """Write the final model's tensors to params.npz in the run folder, keeping their names and shapes."""
+        ordered = {name: np.asarray(value, order="C") for name, value in arrays.items()}
+        atomic_write(self.get_path(PARAMS_FILE), lambda file: save_arrays(file, ordered))
+
+
+def _acquire_lock(path: Path) -> int:
+    """Lock a folder's lock file, and return its file descriptor."""
+    with reporting_disk_errors(path):
+        # No O_TRUNC: until we hold the lock, the file contains the id of the process that does.
+        file = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o644)
+    try:
+        lock_file(file)
+    except OSError:
+        holder = os.pread(file, 32, 0).decode(errors="replace").strip() or "another process"
+        os.close(file)
+        raise LockedError(f"{path}: locked by process {holder}, which is writing a run there") from None
+    return file
+
+
+def wait_for_folder_locks(locks: Iterable[Path], patience_s: float) -> None:
+    """Wait until other processes have finished writing to some run folders, for at most `patience_s` seconds.
+
+    `locks` are the lock files of these folders.
+    """
+    deadline = time.monotonic() + patience_s
+    for path in locks:
+        while _is_run_folder_locked(path) and time.monotonic() < deadline:
+            time.sleep(0.05)
+
+
+def _is_run_folder_locked(path: Path) -> bool:
+    try:
+        with path.open("r+b") as file:
+            lock_file(file.fileno())
+    except OSError as error:  # Other errors mean that the file is gone, or the run will report them.
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def _remove_path(path: Path) -> None:
+    with reporting_disk_errors(path):
+        if path.is_dir() and not path.is_symlink():  # Remove a link, never its target.
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)
