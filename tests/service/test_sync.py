@@ -15,12 +15,12 @@ from sqlalchemy import make_url
 
 import fedsim
 from fedsim.cli import main
-from fedsim.metrics import sync as syncing
 from fedsim.metrics.service_client import ServiceClient
 from fedsim.run_folder.reader import read_run_id
 from fedsim.service import transfer
 from fedsim.service.app import create_app
 from fedsim.store import schema, tags
+from fedsim.store import sync as syncing
 from fedsim.store.database import Store
 from tests.compat.conftest import unpack
 from tests.compat.freeze import RELEASES
