@@ -14,6 +14,8 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -64,6 +66,11 @@ TWO = {"participation": {"kind": "uniform", "size": 2}}
 TURNOVER = {"groups": {"early": {"size": 2, "leaves_at": 3}, "late": {"size": 2, "joins_at": 3}, "others": {}}}
 SENSORS = BASE | {"data": {"dataset": "npz", "path": "data/sensors.npz", "clients": 4, "normalise": "channel"}}
 TOKENS = BASE | {"data": {"dataset": "npz", "path": "data/tokens.npz", "clients": 4}}
+TRACE = {"kind": "trace", "file": "trace.csv", "round_s": 60}
+METERS = {"dataset": "table", "path": "data/meters.csv", "client": "meter", "time": "time", "label": "load"}
+WINDOWS = METERS | {"window": 4, "features": ["load"], "normalise": "client", "scale_label": True}
+FORECAST = BASE | {"model": {"name": "lstm", "hidden": 4}}
+STRETCHES = {"participation": {"kind": "markov", "probabilities": 0.5, "activation": 0.1}}
 RUNS: dict[str, dict[str, dict[str, Any]]] = {
     "0.1": {
         "exact": TOY | {"strategy": {"name": "fedstale", "beta": 0.5}},
@@ -136,6 +143,14 @@ RUNS: dict[str, dict[str, dict[str, Any]]] = {
         "sensors": SENSORS | {"model": {"name": "./sequences.py:Sensors"}},
         "lstm": TOKENS | {"model": {"name": "./sequences.py:Tokens"}},
         "padded-gru": TOKENS | {"model": {"name": "embedding-gru", "vocabulary": 6, "hidden": 8, "outputs": "last"}},
+    },
+    "0.8": {
+        "trace": TOY | {"participation": TRACE, "strategy": {"name": "fedau"}},
+        "unix-trace": TOY | {"participation": TRACE | {"file": "unix.csv", "offset_s": 1_700_000_030}},
+        "trace-gossip": PEERS | MOMENTUM | {"participation": TRACE, "strategy": {"name": "gossip", "preset": "rare"}},
+        "windows": FORECAST | {"data": WINDOWS},
+        "filled-windows": FORECAST | {"data": WINDOWS | {"features": ["load", "heat"], "missing": "impute"}},
+        "stretches": PEERS | UNEQUAL | STRETCHES | {"strategy": {"name": "fedvarp"}},
     },
 }
 """Scenarios by the first release that supports them."""
@@ -300,6 +315,7 @@ class Tokens(nn.Module):
         return self.head(self.lstm(self.embedding(x))[0][:, -1])
 """
 """Models that the native kernel of release 0.7 left to PyTorch."""
+SYNCED = ("runs/trace", "runs/windows", "branches", "finished/tuned")
 TOKEN = "the-token-of-the-stored-service"
 
 
@@ -361,6 +377,28 @@ def write_inputs(release: str) -> None:
         np.savez("data/sensors.npz", x=generator.normal(size=(80, 3, 8)) * [[1], [10], [100]], y=labels)
         is_real = np.arange(8) < generator.integers(2, 9, (80, 1))
         np.savez("data/tokens.npz", x=generator.integers(1, 6, (80, 8)) * is_real, y=labels)
+    if release >= "0.8":
+        write_logs(generator)
+
+
+def write_logs(generator: np.random.Generator) -> None:
+    sessions = [(0, 30, 130, "online"), (1, 50, 200, "offline"), (2, 100, 250, "online"), (0, 170, 190, "online")]
+    for name, origin in ("trace", 0), ("unix", 1_700_000_000):
+        rows = [f"{client},{origin + start},{origin + end},{state}\n" for client, start, end, state in sessions]
+        Path(f"{name}.csv").write_text("client,start_s,end_s,state\n" + "".join(rows))
+    rows = ["meter,time,load,heat\n"]
+    for meter in range(4):
+        for hour in range(48):
+            load, heat = generator.normal(10 * meter, size=2).round(3)
+            rows.append(f"m{meter},2024-01-0{1 + hour // 24} {hour % 24:02}:00,{load},{heat if hour % 7 else ''}\n")
+    Path("data/meters.csv").write_text("".join(rows))
+
+
+def write_branch() -> None:
+    """Branch a run for one round. `longer-branches/` holds what the release computes for `MORE_ROUNDS`."""
+    for folder, rounds in ("branches", ROUNDS + 1), ("longer-branches", MORE_ROUNDS):
+        changes = "--set", f"rounds={rounds}", "--set", "client.lr=0.25"
+        command("branch", "runs/exact", *changes, "--out", f"{folder}/slower")
 
 
 def write_runs(release: str) -> None:
@@ -427,20 +465,31 @@ def write_deployments() -> None:
         deploy_rule(rule, MORE_ROUNDS, f"longer-deployments/{rule}")
 
 
-def write_service_database() -> None:
-    """Send a run and a comparison to a service with a token, and keep only its database."""
+@contextmanager
+def serve(database: str) -> Iterator[str]:
     os.environ["FEDSIM_TOKEN"] = TOKEN
-    words = [sys.executable, "-m", "fedsim", "serve", "--store", "service.db", "--port", "0"]
+    words = [sys.executable, "-m", "fedsim", "serve", "--store", database, "--port", "0"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as service:
         try:
-            address = next(word for word in service.stdout.readline().split() if word.startswith("http"))
-            send = "--set", f"metrics.service={address}", "--set", "metrics.token_env=FEDSIM_TOKEN"
-            command("run", "fleet.yaml", "--out", "sent/fleet", "--quiet", *send)
-            command("compare", "compare.yaml", "--seeds", "2", "--parallel", "1", "--out", "sent/compare", *send)
+            yield next(word for word in service.stdout.readline().split() if word.startswith("http"))
         finally:
             service.terminate()
+
+
+def write_service_database() -> None:
+    """Send a run and a comparison to a service with a token, and keep only its database."""
+    with serve("service.db") as address:
+        send = "--set", f"metrics.service={address}", "--set", "metrics.token_env=FEDSIM_TOKEN"
+        command("run", "fleet.yaml", "--out", "sent/fleet", "--quiet", *send)
+        command("compare", "compare.yaml", "--seeds", "2", "--parallel", "1", "--out", "sent/compare", *send)
     shutil.rmtree("sent")
     command("tag", "fleet", "paper", "--store", "service.db")
+
+
+def write_synced_database() -> None:
+    with serve("synced.db") as address:
+        for folder in SYNCED:
+            command("sync", folder, "--service", address)
 
 
 def write_spool() -> None:
@@ -461,5 +510,8 @@ if __name__ == "__main__":
         write_deployments()
     if sys.argv[1] >= "0.7":
         write_service_database()
+    if sys.argv[1] >= "0.8":
+        write_branch()
+        write_synced_database()
     write_spool()
     Path("machine.json").write_text(json.dumps({"fingerprint": fingerprint()}))

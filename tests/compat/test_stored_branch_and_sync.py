@@ -1,0 +1,29 @@
+"""The branch and the synced database that release 0.8 wrote."""
+
+import pytest
+
+import fedsim
+from fedsim.cli import main
+from fedsim.store.database import Store
+from tests.compat.write_files import MORE_ROUNDS, SYNCED, TOKEN
+from tests.service.conftest import AccessRules, listening
+
+pytestmark = pytest.mark.slow
+
+
+def test_its_branch_verifies_and_resumes(unpack):
+    unpack("0.8")
+    assert main(["verify", "branches/slower"]) == 0
+    resumed = fedsim.resume("branches/slower", rounds=MORE_ROUNDS)
+    assert resumed.summary["params_sha256"] == fedsim.open_run("longer-branches/slower").summary["params_sha256"]
+
+
+def test_its_synced_database_opens_and_loses_nothing_in_a_sync(unpack, monkeypatch):
+    unpack("0.8")
+    monkeypatch.setenv("FEDSIM_TOKEN", TOKEN)
+    before = fedsim.load("synced.db")
+    assert {"trace", "windows", "exact"} <= set(before["name"])
+    with Store("synced.db") as store, listening(store, AccessRules(TOKEN)) as url:
+        for folder in SYNCED:
+            assert main(["sync", folder, "--service", url]) == 0
+        assert fedsim.load(url).equals(before)
