@@ -113,7 +113,9 @@ class Comparison(ComparisonStatistics):
                 if e.label == label
             ]
             measures = {
-                measure.name: asdict(self.summaries[measure.name][label]) | {"values": self.values(measure, label)}
+                measure.name: asdict(self.summaries[measure.name][label])
+                | {"values": self.values(measure, label)}
+                | self._list_marks(measure, label)
                 for measure in self.measures
             }
             strategy: dict[str, Any] = {

@@ -14,6 +14,12 @@ NOTICE_KINDS = {OBJECTIVE_TV: "unreliable-bias", SAMPLING_VARIANCE: "unreliable-
 IGNORED_DESIGN = "the run began before release 0.8, and keeps an estimate that ignores its sampling design"
 IGNORED_WORK = "the run began before release 0.8, and does not count the clients' unequal local steps"
 RESCALED = "stored updates are rescaled to a changing learning rate, and that factor counts as weight"
+PLAIN_STEPS = "gossip counts all local steps alike, but momentum, a proximal term or a schedule makes them differ"
+REMEMBERED = (
+    "who takes part depends on the earlier rounds, which also shape this method's updates, so the participants are no "
+    "fair sample of all clients"
+)
+UNPLANNED_FAILURES = "clients failed, and the sampling design knows only the failures of `faults`"
 
 _FROM_INFLUENCE = (OBJECTIVE_TV, "group_weight", "attacker_weight", "weight_by_tenth")
 
@@ -27,3 +33,8 @@ def get_subject(metric: str) -> str | None:
     if metric.partition(".")[0] in _FROM_INFLUENCE:
         return OBJECTIVE_TV
     return metric if metric == SAMPLING_VARIANCE else None
+
+
+def suggest_probe(doubt: str, rounds: int) -> str:
+    """Add the line that turns the probe on, for about twenty of a run's rounds."""
+    return f"{doubt}; to measure it, add `probe: {{every: {max(1, rounds // 20)}}}` to the scenario"

@@ -3,6 +3,7 @@
     missing                   why the run has no estimate. No other key follows.
     assumes                   what the estimate assumes
     unreliable                why the estimate may be far off, if it may. Views mark it, and do not rank it.
+    independent_rounds        true if a user's process showed no link between consecutive cohorts
     mean, rounds              the mean of the estimates, and the first and the last round that has one
     scaled_mean               the mean of the estimates times the square of the server's rate
     server_lr, server_schedule, server_optimizer      how the server applies the update

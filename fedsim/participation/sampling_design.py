@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.contracts import Ids, Vector
+from fedsim.core.contracts import Ids, ParticipationProcess, Vector
 
 INDEPENDENT = -1
 
@@ -113,6 +114,19 @@ def get_design_of_part(process: object) -> SamplingDesign | None:
     """Return the design of a process inside another one. A `limit` can only describe the whole cohort."""
     design = get_design(process)
     return design if design is not None and design.limit is None else None
+
+
+def has_independent_rounds(process: ParticipationProcess, rounds: int) -> bool:
+    """Test whether participants come again in the next round as often as the design says, to 4 standard errors."""
+    design = get_design(process)
+    if design is None or design.probabilities is None:
+        return False
+    excess = variance = 0.0
+    for before, after in pairwise(map(process.cohort, range(1, min(rounds, 200) + 1))):
+        p = design.probabilities[before]
+        excess += float(np.isin(before, after).sum() - p.sum())
+        variance += float((p * (1 - p)).sum())
+    return excess**2 <= 16 * variance
 
 
 def declare_observed_rates(num_clients: int) -> SamplingDesign:

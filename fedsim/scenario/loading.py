@@ -432,7 +432,7 @@ def _build_compare_scenarios(
         removed = {key: node for key, node in variant.overrides.items() if key not in overrides}
         start = replace(raw, tree=base, history=record_removal(raw.history, tree, removed))
         try:
-            scenario = _validate_scenario(apply_overrides(start, [*overrides.items()]))
+            scenario = _validate_entry(start, overrides)
         except ScenarioError as error:
             problems.update(
                 dict.fromkeys(replace(p, key=variant.prefix_key_with_entry_path(p.key)) for p in error.problems)
@@ -449,6 +449,18 @@ def _build_compare_scenarios(
     if problems:
         raise ScenarioError(_sort_errors_by_location(list(problems), raw.file))
     return built
+
+
+def _validate_entry(raw: RawScenario, overrides: Mapping[str, Any]) -> Scenario:
+    """Build an entry of `compare:`, without the scenario's probe if that cannot measure it."""
+    try:
+        return _validate_scenario(apply_overrides(raw, [*overrides.items()]))
+    except ScenarioError:
+        sets_probe = any(key.partition(".")[0] == "probe" for key in overrides)
+        if sets_probe or raw.tree is None or "probe" not in raw.tree.entries:
+            raise
+        unprobed = replace(raw, tree=compare_entries.remove_scenario_sections(raw.tree, "probe"))
+    return _validate_entry(unprobed, overrides)
 
 
 def _check_hyperparameter_bounds(

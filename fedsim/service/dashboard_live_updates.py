@@ -12,8 +12,8 @@ from fastapi.sse import ServerSentEvent
 
 from fedsim.analysis.render.dashboard import downsample_metric_curve, to_json_list
 from fedsim.analysis.results.outlines import read_means, read_outlines
-from fedsim.analysis.results.run_set import RunSet
-from fedsim.analysis.results.variance import AVERAGED, WINDOW, average_recent_rounds, is_estimate
+from fedsim.analysis.results.run_set import UNRELIABLE, RunSet
+from fedsim.analysis.results.variance import AVERAGED, FROM_PROBE, WINDOW, average_recent_rounds, is_estimate
 from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
@@ -48,7 +48,7 @@ def _describe_charts(metrics: dict[str, Metric]) -> dict[str, dict[str, str]]:
         # One run's page shows the recorded values, not those times the server's rate.
         hint = f"variance of the update over random cohorts, before the server's rate; {AVERAGED}"
         charts[SAMPLING_VARIANCE] = {"title": get_display_name(SAMPLING_VARIANCE), "hint": hint, "averaged": AVERAGED}
-        if "unreliable" in metrics[SAMPLING_VARIANCE].display_name:
+        if metrics[SAMPLING_VARIANCE].display_name.endswith((UNRELIABLE, FROM_PROBE)):
             charts[SAMPLING_VARIANCE]["title"] += ", unreliable"
     return charts
 

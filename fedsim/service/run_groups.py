@@ -175,10 +175,11 @@ class RunList:
         return [_build_cell([_to_number(last.get(run)) for run in runs], is_fraction) for runs in averaged]
 
     def _read_mean_estimate(self, run: RecordedRun) -> float:
-        if run.row.summary:
+        if run.row.summary and run.row.run not in self._listed_runs.probed:
             return _to_number(run.get_summary_section(SAMPLING_VARIANCE).get("scaled_mean"))
         curves = RunSet.from_runs(self._store, [run]).read_curves([SAMPLING_VARIANCE])
-        return next((float(values.mean()) for _, values in curves.values()), nan)
+        curve = curves.get((run.row.run, SAMPLING_VARIANCE))
+        return nan if curve is None else float(curve[1].mean())
 
     @cached_property
     def _sample(self) -> RunSet:

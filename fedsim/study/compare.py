@@ -563,12 +563,20 @@ def _build_compared_scenarios(scenario: Scenario, rules: Mapping[str, Any]) -> d
     scenarios, errors = {}, []
     for label, rule in rules.items():
         try:
-            scenarios[label] = rule.scenario if isinstance(rule, Variant) else replace_strategy(scenario, rule, label)
+            scenarios[label] = rule.scenario if isinstance(rule, Variant) else _build_entry(scenario, rule, label)
         except ScenarioError as error:
             errors.append((label, error))
     if errors:
         raise merge_scenario_errors(errors)
     return scenarios
+
+
+def _build_entry(scenario: Scenario, rule: Any, label: str) -> Scenario:
+    """Return a strategy's scenario, without the probe if that cannot measure it."""
+    if scenario.probe is not None:
+        with suppress(ScenarioError):
+            return replace_strategy(scenario, rule, label)
+    return replace_strategy(replace(scenario, probe=None), rule, label)
 
 
 @attribute_warnings(UNCOUNTED)

@@ -359,6 +359,19 @@ class ComparisonStatistics:
         columns = sorted(map(str, frame.columns), key=self._comes_last)
         return frame[columns]
 
+    def _list_marks(self, measure: ComparisonMetric, label: str) -> dict[str, str]:
+        return self._results.runs.list_marks(measure.metric, self._results.counted[label].values())
+
+    @cached_property
+    def _mark_columns(self) -> dict[str, list[str]]:
+        """The further columns of the CSV files, such as `sampling_variance_unreliable`, if a method has that mark."""
+        columns: dict[str, list[str]] = {}
+        for measure in self.measures:
+            for row, label in enumerate(self.labels):
+                for mark, text in self._list_marks(measure, label).items():
+                    columns.setdefault(f"{measure.name}_{mark}", [""] * len(self.labels))[row] = text
+        return columns
+
     def _comes_last(self, column: str) -> int:
         """Return a sort key that puts epsilon and then the sampling variance last, where they move no other column."""
         for position, metric in ((1, "dp_epsilon_mean"), (1, "dp_epsilon"), (2, SAMPLING_VARIANCE)):

@@ -1,4 +1,4 @@
-"""Find the doubts of `fedsim.metrics.doubts` for runs whose summary was written before release 0.8.
+"""Find the doubts of `fedsim.metrics.doubts` that an earlier release did not write into a run's summary.
 
 A view cannot load the scenario, whose files and plugins may be on another machine. So it reads the settings as text,
 and doubts whatever they leave open.
@@ -11,21 +11,53 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
 
-from fedsim.metrics.doubts import IGNORED_DESIGN, IGNORED_WORK, RESCALED
+from fedsim.metrics.doubts import IGNORED_DESIGN, IGNORED_WORK, REMEMBERED, RESCALED, suggest_probe
 from fedsim.metrics.measured.gossip import OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.sampling_summary import UNDECLARED, get_section
+from fedsim.metrics.setting_doubts import (
+    MEMORYLESS,
+    doubt_gossip_shares,
+    has_unequal_work,
+    is_plain_averaging,
+    list_kinds,
+)
 
-_KIND = re.compile(r"(groups\..+\.)?participation\.(.+\.)?kind")
 _CHANGES_COHORT = re.compile(r"(.+\.)?participation\.(.+\.)?(select|modulate)\..+|devices\.deadline_s|privacy\.budget")
-_OWN_LENGTH = re.compile(r"groups\..+\.client\.local_(steps|epochs)")
 _INDEPENDENT = {"full", "bernoulli", "markov", "cyclic", "groups", "all_of"}
 _RESCALING_RULES = ("fedvarp", "mifa", "fedar")
+_PROBED_RULES = ("fedavg", "fedavgm", "fedadam", "fedau", "fedstale", "fedvarp", "mifa", "scaffold")
+_MAY_EXCLUDE_PROBE = ("uplink.codec", "privacy.kind", "attack.presence", "devices.late")
 _ONE = ("1", "1.0")
 
 
 def infer_doubts(summary: Any, signature: frozenset[tuple[str, str]]) -> dict[str, str]:
-    """Return the doubts by subject, or none if the run itself has checked for them."""
+    """Return the doubts by subject. Those in the summary take precedence."""
+    doubts = {}
+    section = get_section(summary)
+    if "mean" in section and not section.get("independent_rounds") and (doubt := _doubt_sample(signature)):
+        doubts[SAMPLING_VARIANCE] = doubt
+    match summary:
+        case {"strategy": "gossip", "objective_tv": {"assumes": _}} if doubt := doubt_gossip_shares(dict(signature)):
+            doubts[OBJECTIVE_TV] = doubt
+    return doubts | _infer_before_release_0_8(summary, signature)
+
+
+@lru_cache(maxsize=1_000)
+def _doubt_sample(signature: frozenset[tuple[str, str]]) -> str | None:
+    settings = dict(signature)
+    if MEMORYLESS.issuperset(list_kinds(settings)) or is_plain_averaging(settings):
+        return None
+    rounds = settings.get("rounds", "")
+    can_probe = (
+        settings.get("strategy.name") in _PROBED_RULES
+        and settings.get("participation.select.how", "uniform") == "uniform"
+        and settings.keys().isdisjoint(_MAY_EXCLUDE_PROBE)
+    )
+    return suggest_probe(REMEMBERED, int(rounds[:10])) if can_probe and rounds.isdecimal() else REMEMBERED
+
+
+def _infer_before_release_0_8(summary: Any, signature: frozenset[tuple[str, str]]) -> dict[str, str]:
     match summary:
         case {"objective_tv": _} | {"strategy": "gossip"}:
             return {}
@@ -46,8 +78,7 @@ def infer_doubts(summary: Any, signature: frozenset[tuple[str, str]]) -> dict[st
 def _read_settings(signature: frozenset[tuple[str, str]], *, has_equal_sizes: bool) -> Mapping[str, str]:
     settings = dict(signature)
     doubts = {} if _has_plain_design(settings) else {SAMPLING_VARIANCE: IGNORED_DESIGN}
-    has_unequal_epochs = "client.local_epochs" in settings and not has_equal_sizes
-    if has_unequal_epochs or settings.get("devices.late") == "partial" or any(map(_OWN_LENGTH.fullmatch, settings)):
+    if has_unequal_work(settings, has_equal_sizes=has_equal_sizes):
         doubts[OBJECTIVE_TV] = IGNORED_WORK
     elif _rescales_stored_updates(settings):
         doubts[OBJECTIVE_TV] = RESCALED
@@ -61,7 +92,7 @@ def _has_plain_design(settings: Mapping[str, str]) -> bool:
             return False
         if "participation." in key and ".phase" in key and value != "uniform":
             return False
-    kinds = [value for key, value in settings.items() if _KIND.fullmatch(key)]
+    kinds = list_kinds(settings)
     if kinds == ["uniform"]:
         return settings.get("attack.presence") != "always" and not any(key.endswith(".leaves_at") for key in settings)
     return _INDEPENDENT.issuperset(kinds)

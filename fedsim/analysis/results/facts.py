@@ -49,6 +49,8 @@ def _variance_estimate(results: Results, label: str, metric: str) -> Iterator[st
         section = run.get_summary_section(metric)
         if "missing" in section:
             yield f"sampling variance not measured: {section['missing']}"
+        elif run.row.run in results.runs.probed:
+            yield "the variance is the probe's, over the probed rounds, because the free estimate does not hold here"
         elif reason := results.runs.find_doubts(metric).get(run.row.run):
             yield f"the variance is unreliable and not ranked: {reason}"
         elif not run.row.summary and results.read_curve(run, metric):
@@ -57,6 +59,12 @@ def _variance_estimate(results: Results, label: str, metric: str) -> Iterator[st
             yield f"the estimate of the variance {assumed}"
         elif "noise" in assumed:
             yield f"the estimate of the variance assumes {assumed}"
+
+
+def _missing_probe(results: Results, label: str, metric: str) -> Iterator[str]:
+    for run in results.drawn[label].values() if metric.startswith("probe_") else ():
+        if run.row.scenario and "probe.every" not in run.settings:
+            yield "ran without the probe"
 
 
 def _empty_model(results: Results, label: str, metric: str) -> Iterator[str]:
@@ -166,6 +174,7 @@ CAVEATS = (
     _bias_of_weights,
     _zero_spectral_gap,
     _variance_estimate,
+    _missing_probe,
     _empty_model,
     _limits_of_tuning,
 )

@@ -37,6 +37,7 @@ from fedsim.analysis.results.run_sources import MISSING
 from fedsim.analysis.results.variance import is_estimate
 from fedsim.core import ScenarioError
 from fedsim.metrics.client_scores import SHARED_TEST_SET
+from fedsim.metrics.declarations import read_declaration
 
 Spread = Literal["sd", "ci", "none"]
 WORSE = "▽"
@@ -94,6 +95,8 @@ class Cell:
     rank: float = nan
     expected: int = 0
     """The number of seeds that a complete cell has."""
+    marks: Mapping[str, str] = field(default_factory=dict)
+    """As in `RunSet.list_marks`."""
 
     @property
     def values(self) -> dict[int, float]:
@@ -196,6 +199,9 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
         [_summarize(samples[c.measure].get((*row, *c.place), {}), c.scale, options.spread, expected) for c in columns]
         for row in rows
     ]
+    for row, own in zip(rows, cells, strict=True):
+        for column, cell in zip(columns, own, strict=True):
+            cell.marks = runs.list_marks(column.measure.metric, picked.get((*row, *column.place), {}).values())
     table = MainTable(options, row_keys, column_keys, rows, columns, cells)
     table = replace(table, settings=_split_by_setting(runs, keys, groups, options.last))
     baseline = _compare_rivals(table, groups)
@@ -264,10 +270,17 @@ def _build_measures(runs: RunSet, options: TableOptions) -> list[Measure]:
         name, value = parse_amount(options.target, "--target", "test_accuracy=0.9")
         name = runs.check_metric(name or next(iter(metrics), "") or runs.find_main_metric("--target"), "--target")
         measures = [*(Measure(runs, other) for other in metrics if other != name), Measure(runs, name, target=value)]
-    measures = [replace(m, direction=runs.define(m.metric).better or options.better) for m in measures]
+    measures = [replace(m, direction=_find_direction(m) or options.better) for m in measures]
     for measure in measures:
         measure.check()
     return measures
+
+
+def _find_direction(measure: Measure) -> str | None:
+    if measure.target is None:
+        return measure.runs.define(measure.metric).better
+    # A metric that is not ranked still reaches a target from one side.
+    return read_declaration(measure.metric, (run.row.summary for run in measure.runs.runs)).better
 
 
 def _build_epsilon_measures(runs: RunSet, measures: Sequence[Measure]) -> list[Measure]:

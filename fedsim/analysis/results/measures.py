@@ -108,7 +108,9 @@ class Measure:
     @property
     def better(self) -> str | None:
         """Whether "higher" or "lower" numbers are better, if either."""
-        return self.direction if self.target is None else "lower"
+        if self.target is None:
+            return self.direction
+        return None if self.runs.find_doubts(self.metric) else "lower"
 
     @cached_property
     def averages_rounds(self) -> bool:

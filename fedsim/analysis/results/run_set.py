@@ -24,16 +24,23 @@ from fedsim.analysis.results.earlier_doubts import infer_doubts
 from fedsim.analysis.results.methods import Preparation, assign_styles
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, MAX_CACHED_LENGTH, SECTION_PATTERN, flatten_yaml
 from fedsim.analysis.results.study_plan import PlanEntry, read_plan, read_stored_plan
-from fedsim.analysis.results.variance import define_for_runs, is_estimate, scale_by_server_rate
+from fedsim.analysis.results.variance import (
+    FROM_PROBE,
+    PROBED_VARIANCE,
+    define_for_runs,
+    is_estimate,
+    scale_by_server_rate,
+)
 from fedsim.analysis.run_result import SUCCESS_STATUSES
 from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES, SHARED_TEST_SET
 from fedsim.metrics.declarations import read_declaration
-from fedsim.metrics.doubts import NOTICE_KINDS, get_subject
+from fedsim.metrics.doubts import NOTICE_KINDS, UNPLANNED_FAILURES, get_subject
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
 from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_definition
+from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.validity import is_global_model_untrained, is_measured
 from fedsim.plugins.typo_suggestions import did_you_mean
 from fedsim.scenario import Scenario
@@ -54,6 +61,7 @@ from fedsim.store.queries import RunMetricKey, Series, list_metric_names, read_i
 METHOD = "strategy"
 NO_VALUE = "none"
 UNRELIABLE = ", unreliable"
+_MARKS = re.compile(r"(, (partly )?from the probe)?(, unreliable)?$")
 _PER_CLIENT_METRIC = re.compile(r"(client|cluster_client|personal|last_seen)_")
 _NAME_AND_SEED = re.compile(r"name: .*\n(?: .*\n)*seed: \d+\n(?=[a-z])")
 _SECTION_START = re.compile(r"\n(?=[a-z])")
@@ -497,7 +505,8 @@ class RunSet:
     def read_curves(self, metrics: Iterable[str]) -> Mapping[RunMetricKey, Series]:
         """Return the (rounds, values) of at least these metrics, by (run id, metric).
 
-        `sampling_variance` is multiplied by the square of the server's rate, so that methods can be compared.
+        `sampling_variance` is multiplied by the square of the server's rate, so that methods can be compared. For
+        the `probed` runs, it is the probe's variance.
         """
         new = {*metrics} - self._read_metrics
         self._read_metrics |= new
@@ -509,6 +518,8 @@ class RunSet:
                 self._curves |= {(run.row.run, name): curve for name, curve in _read_csv(run).items() if name in new}
         if SAMPLING_VARIANCE in new and is_estimate(self.define(SAMPLING_VARIANCE)):
             for key, row in {(run.row.run, SAMPLING_VARIANCE): run.row for run in self.runs}.items():
+                if row.run in self.probed:
+                    self._curves[key] = self._curves[row.run, PROBED_VARIANCE]
                 if key in self._curves:
                     self._curves[key] = scale_by_server_rate(row, self._curves[key])
         return self._curves
@@ -554,13 +565,46 @@ class RunSet:
         return self.mark_if_unreliable(declaration)
 
     def mark_if_unreliable(self, metric: Metric) -> Metric:
-        """Add the mark to a metric's title and drop its direction, if any run has a doubt about it."""
-        if not self.find_doubts(metric.name):
-            return metric
-        return replace(metric, title=f"{metric.display_name.removesuffix(UNRELIABLE)}{UNRELIABLE}", better=None)
+        """Mark a metric's title if the probe stands in, or if a run has a doubt. A doubt also drops the direction."""
+        title = _MARKS.sub("", metric.display_name)
+        if is_estimate(metric) and self.probed:
+            is_mixed = any(
+                "mean" in get_section(run.row.summary) and run.row.run not in self.probed for run in self.runs
+            )
+            title += ", partly from the probe" if is_mixed else FROM_PROBE
+            metric = replace(metric, title=title)
+        return replace(metric, title=title + UNRELIABLE, better=None) if self.find_doubts(metric.name) else metric
+
+    @cached_property
+    def probed(self) -> frozenset[str]:
+        """The ids of the runs for which views show the probe's variance in place of a marked estimate."""
+        doubts = self._find_recorded_doubts(SAMPLING_VARIANCE)
+        # The probe knows neither of unplanned failures nor of the settings before a branch.
+        marked = (run for run in self.runs if doubts.get(run.row.run) not in (None, UNPLANNED_FAILURES))
+        ids = [run.row.run for run in marked if "probe.every" in run.settings and not run.get_value("branch")]
+        return frozenset(run for run in ids if (run, PROBED_VARIANCE) in self.read_curves([PROBED_VARIANCE]))
 
     def find_doubts(self, metric: str) -> Mapping[str, str]:
-        """Return why a metric is unreliable, by the id of each run in which it is."""
+        """Return why the values that views show of a metric are unreliable, by the id of each such run."""
+        return self._unsettled_doubts if metric == SAMPLING_VARIANCE else self._find_recorded_doubts(metric)
+
+    @cached_property
+    def _unsettled_doubts(self) -> Mapping[str, str]:
+        doubts = self._find_recorded_doubts(SAMPLING_VARIANCE)
+        return {run: reason for run, reason in doubts.items() if run not in self.probed}
+
+    def list_marks(self, metric: str, runs: Iterable[RecordedRun]) -> dict[str, str]:
+        """Return what a file says about the mean of some runs: why it is `unreliable`, and its `source`."""
+        marks = {}
+        for run in runs:
+            if reason := self.find_doubts(metric).get(run.row.run):
+                marks["unreliable"] = reason
+            elif metric == SAMPLING_VARIANCE and run.row.run in self.probed:
+                marks["source"] = "probe"
+        return marks
+
+    def _find_recorded_doubts(self, metric: str) -> Mapping[str, str]:
+        """Return the doubts about a metric as the runs recorded it, also where the probe stands in."""
         subject = get_subject(metric)
         if subject is None:
             return {}

@@ -18,6 +18,9 @@ from fedsim.store.queries import Series
 WINDOW = 10
 """A point of a curve is the mean of this many rounds."""
 AVERAGED = f"{WINDOW}-round mean"
+PROBED_VARIANCE = "probe_variance.this"
+"""The metric that takes the place of a marked estimate."""
+FROM_PROBE = ", from the probe"
 
 
 def is_estimate(metric: Metric) -> bool:

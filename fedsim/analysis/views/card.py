@@ -126,6 +126,9 @@ def _format_cell(comparison: ComparisonStatistics, column: str, label: str, reco
     results = comparison._results
     doubts = results.runs.find_doubts(column)
     mark = " (unreliable)" * any(run.row.run in doubts for run in results.groups.get(label, ()))
+    if "source" in results.runs.list_marks(column, results.groups.get(label, ())):
+        mean = compute_t_confidence_interval(read_values(comparison, column, label)).mean
+        return f"{format_number(mean, '.2g')} (probe){mark}"
     if column == SAMPLING_VARIANCE and any(get_section(record.summary) for record in records):
         text = format_number(compute_t_confidence_interval([record.step_variance for record in records]).mean, ".2g")
         return text + mark

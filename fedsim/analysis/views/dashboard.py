@@ -14,7 +14,7 @@ from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_con
 from fedsim.analysis.results.facts import explain_zero_gap
 from fedsim.analysis.results.outlines import LONG_RUN, POINTS, read_moving_average, read_outlines
 from fedsim.analysis.results.run_set import RecordedRun, RunSet, note_training_examples
-from fedsim.analysis.results.variance import WINDOW, is_estimate
+from fedsim.analysis.results.variance import PROBED_VARIANCE, WINDOW, is_estimate
 from fedsim.analysis.results.x_axis import TIME_AXIS, UPDATES_AXIS, locate_rounds
 from fedsim.analysis.views.chart import AxisOptions, MetricSubplot
 from fedsim.metrics import measured
@@ -92,6 +92,8 @@ class Drawing:
         ]
         declaration = runs.define(metric)
         window, is_variance = self._choose_window(runs, declaration), is_estimate(declaration)
+        if is_variance:
+            wanted = [(row, PROBED_VARIANCE if row.run in runs.probed else name) for row, name in wanted]
         is_scaled = is_variance and self.is_compared
         if window > (WINDOW if is_variance else 1):
             curves = [read_moving_average(runs.store, row, name, window, is_scaled=is_scaled) for row, name in wanted]

@@ -14,7 +14,7 @@ from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.outlines import read_means
 from fedsim.analysis.results.run_set import RecordedRun, RunSet
-from fedsim.analysis.results.variance import AVERAGED, WINDOW, is_estimate
+from fedsim.analysis.results.variance import AVERAGED, FROM_PROBE, PROBED_VARIANCE, WINDOW, is_estimate
 from fedsim.analysis.views.cells import CellText
 from fedsim.analysis.views.chart import Bars, MetricSubplot, Picture
 from fedsim.analysis.views.clients import build_client_panels
@@ -69,7 +69,7 @@ def chart_quantity(runs: RunSet, key: str, names: Sequence[str], style: int, dra
     if key.endswith("_mean") and len(names) > 1:
         title = re.sub(r",? mean\b", "", title)
     if is_estimate(declaration):
-        title = get_display_name(key) + ", unreliable" * ("unreliable" in title)
+        title = get_display_name(key) + FROM_PROBE * bool(runs.probed) + ", unreliable" * ("unreliable" in title)
     ends = [drawing.average(runs, runs.runs, key.removesuffix("mean") + q) for q in ("q10", "q90") if "_mean" in key]
     if ends and all(len(end.mean) for end in ends):
         low, high = (np.interp(curves[labels[0]].rounds, end.rounds, end.mean) for end in ends)
@@ -104,7 +104,11 @@ def tabulate_latest(store: Store, run: RecordedRun, charts: Collection[str], *, 
     means = {name: float(values.mean()) for (_, name), (_, values) in recent.items()}
     runs = RunSet.from_runs(store, [run])
     notes = {"cohort_size": f"of {row.num_clients:,}"}
-    if has_estimate and "sampling_variance" in means:
+    if has_estimate and runs.probed:
+        rounds, values = runs.read_curves([PROBED_VARIANCE])[row.run, PROBED_VARIANCE]
+        latest["sampling_variance"] = float(values[-1])
+        notes["sampling_variance"] = f"round {rounds[-1]}{FROM_PROBE}"
+    elif has_estimate and "sampling_variance" in means:
         latest["sampling_variance"], notes["sampling_variance"] = means["sampling_variance"], AVERAGED
         if runs.find_doubts("sampling_variance"):
             notes["sampling_variance"] += ", unreliable"

@@ -83,8 +83,9 @@ def tabulate(table: MainTable) -> Table:
     )
 
 
-def _list_statistics(table: MainTable) -> Iterator[tuple[tuple[str, ...], list[Any]]]:
+def _list_statistics(table: MainTable, *, with_marks: bool) -> Iterator[tuple[tuple[str, ...], list[Any]]]:
     """Yield ((column values..., metric, statistic), a value for each row), unrounded."""
+    marks = {}
     for index, column in enumerate(table.columns):
         cells, measure = [row[index] for row in table.cells], column.measure
         statistics: dict[str, list[Any]] = {"mean": [cell.mean for cell in cells]}
@@ -102,11 +103,15 @@ def _list_statistics(table: MainTable) -> Iterator[tuple[tuple[str, ...], list[A
         name = measure.metric if measure.target is None else "rounds_to_target"
         for statistic, values in statistics.items():
             yield (*column.place, name, statistic), values
+        for mark in sorted({mark for cell in cells for mark in cell.marks}):
+            marks[*column.place, name, mark] = [cell.marks.get(mark, "") for cell in cells]
         if table.options.rank and index + 1 == table.rank_position:
             yield (*[""] * len(table.column_keys), "rank", "mean"), table.mean_ranks
+    # They come last, where they move no other column.
+    yield from marks.items() if with_marks else ()
 
 
-def to_frame(table: MainTable) -> pd.DataFrame:
+def to_frame(table: MainTable, *, with_marks: bool = False) -> pd.DataFrame:
     """Return the unrounded table. The column levels are the column keys, `metric` and `statistic`."""
     import pandas as pd
 
@@ -116,7 +121,7 @@ def to_frame(table: MainTable) -> pd.DataFrame:
         index = pd.MultiIndex(levels=levels, codes=codes, names=list(names))
         return index if len(names) > 1 else index.get_level_values(0)
 
-    statistics = dict(_list_statistics(table))
+    statistics = dict(_list_statistics(table, with_marks=with_marks))
     frame = pd.DataFrame(dict(enumerate(statistics.values())), index=build_index(table.rows, table.row_keys))
     frame.columns = build_index([*statistics], [*table.column_keys, "metric", "statistic"])
     frame.attrs["notes"] = list(table.notes)
@@ -126,7 +131,7 @@ def to_frame(table: MainTable) -> pd.DataFrame:
 def to_flat_frame(table: MainTable) -> pd.DataFrame:
     """Return the unrounded table with column names such as `data.partition.alpha=0.1 test_accuracy mean`."""
     names = []
-    for name, _ in _list_statistics(table):
+    for name, _ in _list_statistics(table, with_marks=True):
         setting = (f"{key}={value}" for key, value in zip(table.column_keys, name, strict=False) if value)
         names.append(" ".join([*setting, *name[-2:]]))
-    return to_frame(table).set_axis(names, axis=1).reset_index()
+    return to_frame(table, with_marks=True).set_axis(names, axis=1).reset_index()

@@ -8,6 +8,8 @@ from fedsim.metrics import Notice
 from fedsim.metrics.doubts import IGNORED_WORK, NOTICE_KINDS, RESCALED
 from fedsim.metrics.measured.gossip import OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.setting_doubts import doubt_gossip_shares
+from fedsim.scenario.doubts import read_settings
 from fedsim.server.influence import has_unequal_steps
 from fedsim.server.sampling_variance import EstimateSamplingVariance
 
@@ -33,8 +35,9 @@ def _find_bias_doubt(experiment: Experiment) -> str | None:
         return experiment.branch.doubt
     strategy = experiment.scenario.strategy
     if experiment.gossip_settings is not None:
-        is_tracking = getattr(strategy, "tracking", False)
-        return "with `tracking`, a client's steps also follow the others' gradients" if is_tracking else None
+        if getattr(strategy, "tracking", False):
+            return "with `tracking`, a client's steps also follow the others' gradients"
+        return doubt_gossip_shares(read_settings(experiment.scenario, "client", "devices", "groups"))
     if strategy.rule is None or not strategy.rule.linear:
         return None
     has_unequal_work = experiment.partial_work is not None or has_unequal_steps(experiment.population)

@@ -47,7 +47,7 @@ def explain_unsupported_probe(rule: Any, population: Population, params: Paramet
     return f"{text}, which the probe does not collect"
 
 
-@register_check("probe", for_each_strategy=True)
+@register_check("probe")
 def check_strategy_supports_probe(probe: Any, strategy: Any) -> ProblemIterator:
     """Check that the probe can estimate the bias and variance of the scenario's own strategy."""
     if not isinstance(strategy, Rule) or strategy.has_client_models:  # The declared needs reject these.

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fedsim.analysis.cards.records import RECORDS_FILE, RecordKey, RunRecord, append_record, read_records
 from fedsim.analysis.run_result import NOT_RUN, SUCCESS_STATUSES, RunResult
 from fedsim.core import ScenarioError
+from fedsim.metrics.doubts import REMEMBERED
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.sinks.console import format_duration
 from fedsim.scenario.card import Card
+from fedsim.scenario.doubts import list_remembered_processes
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.study.cards.progress import Progress
 from fedsim.study.cards.provenance import DataHashes, describe_run, hash_protocol
@@ -138,7 +142,7 @@ class CardJournal:
         nowhere = job.folder.with_name(f"{job.folder.name}-absent")
         if record is not None:
             self.used[record.key] = record
-            return record.as_result(nowhere)
+            return _mark_estimate(record.as_result(nowhere), run)
         if not is_selected:
             return RunResult(nowhere, NOT_RUN, was_reused=True, curves={})
         self.progress.add(job.folder, run.scenario.rounds, resumes=not job.overwrite)
@@ -165,3 +169,11 @@ class CardJournal:
 
     def _list_missing(self, runs: Sequence[PlannedRun], records: dict[RecordKey, RunRecord]) -> list[PlannedRun]:
         return [run for run in runs if not records or self._identify(run) not in records]
+
+
+def _mark_estimate(result: RunResult, run: PlannedRun) -> RunResult:
+    """Add the doubt that a view would find in a run's settings, which a record lacks."""
+    section = get_section(result.summary)
+    if "mean" not in section or section.get("independent_rounds") or not list_remembered_processes(run.scenario):
+        return result
+    return replace(result, summary={**result.summary, SAMPLING_VARIANCE: {"unreliable": REMEMBERED, **section}})

@@ -1,0 +1,41 @@
+"""Find the doubts of `fedsim.metrics.doubts` in a scenario, and whether the probe can settle them."""
+
+from __future__ import annotations
+
+from fedsim.core.config.serialization import serialize_config_value
+from fedsim.metrics.doubts import suggest_probe
+from fedsim.metrics.setting_doubts import MEMORYLESS, is_plain_averaging
+from fedsim.participation import Participation
+from fedsim.scenario.checks.needs import check_needs, walk_configs
+from fedsim.scenario.checks.privacy_validity import check_privacy_options
+from fedsim.scenario.checks.probe import check_strategy_supports_probe
+from fedsim.scenario.paper_names import flatten_settings
+from fedsim.scenario.scenario import Scenario
+from fedsim.scenario.sections import ProbeConfig
+
+
+def read_settings(scenario: Scenario, *sections: str) -> dict[str, str]:
+    """Return some sections as `fedsim.metrics.setting_doubts` takes them."""
+    flat = (flatten_settings(serialize_config_value(getattr(scenario, name)), name) for name in sections)
+    return {key: value for section in flat for key, value in section.items() if value != "null"}
+
+
+def list_remembered_processes(scenario: Scenario) -> list[Participation]:
+    """Return the processes whose cohorts may be tied to what the method remembers."""
+    parts = (part for _, part in walk_configs(scenario.effective_participation, ()))
+    lasting = [part for part in parts if isinstance(part, Participation) and part.kind not in MEMORYLESS]
+    if lasting and is_plain_averaging(read_settings(scenario, "strategy", "client", "personal", "uplink", "model")):
+        return []
+    return lasting
+
+
+def add_remedy(doubt: str, scenario: Scenario) -> str:
+    """Suggest the probe, if the scenario lacks it and can have it."""
+    if scenario.probe is not None:
+        return doubt
+    probe = ProbeConfig(every=1)
+    sections = {**vars(scenario), "participation": scenario.effective_participation, "probe": probe}
+    problems = [*check_needs(sections, per_strategy=False), *check_strategy_supports_probe(probe, scenario.strategy)]
+    if scenario.privacy is not None:
+        problems += check_privacy_options(scenario.privacy, scenario.client, probe)
+    return doubt if problems else suggest_probe(doubt, scenario.rounds)
