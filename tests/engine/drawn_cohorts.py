@@ -6,7 +6,8 @@ import numpy as np
 
 from fedsim.core import LinearSum, Reply
 from fedsim.core.draw import Draw
-from fedsim.engine.experiment.sampling_variance import connect_to_clock, summarize_sampling_variance
+from fedsim.engine.experiment.sampling_variance import summarize_sampling_variance
+from fedsim.engine.experiment.variance_estimate import connect_to_clock
 from fedsim.participation.selectors.optimal import compute_chances
 from fedsim.server.held_out_clients import expand_to_all_clients
 from fedsim.server.strategy import RuleStrategy

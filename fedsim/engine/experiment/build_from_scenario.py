@@ -11,21 +11,9 @@ from typing import Any
 import numpy as np
 
 from fedsim.clients.update_random_projection import MAX_UNPROJECTED_SIZE
-from fedsim.core import (
-    ClientData,
-    FedsimError,
-    Layout,
-    Population,
-    Rule,
-    ScenarioError,
-    TargetSpec,
-)
+from fedsim.core import ClientData, FedsimError, Layout, Population, Rule, ScenarioError, TargetSpec
 from fedsim.core.config.input_files import HashedInputFile, require_unchanged_input_files
-from fedsim.core.config.saved_scenarios import (
-    get_behaviors,
-    get_first_format,
-    is_loading_saved_scenario,
-)
+from fedsim.core.config.saved_scenarios import get_behaviors, get_first_format, is_loading_saved_scenario
 from fedsim.core.contracts import Parameters, Vector
 from fedsim.data import Partitioned
 from fedsim.data.reading.arrays import detect_channels_last
@@ -33,8 +21,8 @@ from fedsim.data.server_examples import take_server_examples
 from fedsim.engine.branch.point import BranchPoint
 from fedsim.engine.experiment import uplink_compression
 from fedsim.engine.experiment.async_arrival_schedule import check_arrival_schedule, is_arrival_schedule_synchronous
+from fedsim.engine.experiment.attendance import build_environment_info
 from fedsim.engine.experiment.components import Experiment
-from fedsim.engine.experiment.inputs import build_environment_info
 from fedsim.engine.experiment.model_inputs import (
     cast_features,
     check_vocabulary,

@@ -6,9 +6,14 @@ import logging
 from collections.abc import Sequence
 from functools import partial
 
+import numpy as np
+
 from fedsim.compression.none import NoCompression
+from fedsim.core import LocalTrainingConfig
 from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.client_hooks import combine_masks
+from fedsim.core.contracts import Ids
+from fedsim.core.group_lengths import count_by_group
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.message_account import MessageAccount
 from fedsim.pipeline.hook_list import HookList
@@ -20,18 +25,25 @@ log = logging.getLogger(__name__)
 
 def build_message_account(
     scenario: Scenario,
+    training: LocalTrainingConfig,
     hooks: HookList,
     steps: Sequence[AggregationStep],
     clock: VirtualClock | None,
 ) -> MessageAccount:
     """Return the account for a run's model, codec, client hooks and server steps."""
     codec, work = scenario.uplink or NoCompression(), scenario.client.work
-    num_scalars = work.count_uploaded_scalars(scenario.client)
+    num_scalars: int | Ids | None = work.count_uploaded_scalars(scenario.client)
     if work.sends_scalars and num_scalars is None and clock is not None:
         log.warning(
             "client.work: the simulated clock charges an upload of %s as a whole model; "
             "add a method count_uploaded_scalars(client) that returns how many scalars a client sends",
             work.name,
+        )
+    if num_scalars is not None and training.group_lengths is not None:
+        num_scalars = count_by_group(
+            lambda own, sizes: np.full(len(sizes), own.work.count_uploaded_scalars(own)),
+            training,
+            hooks.setup.data.num_examples,
         )
     stored = (DELTA, *hooks.stored_vectors)
     masking = [entry.hook for entry in hooks.entries if "mask_parameters" in entry.methods]
