@@ -2,6 +2,7 @@
 
 Use `run` for one scenario, `compare`, `sweep` and `phase` for studies of many runs, and `load`, `table` and `figure`
 to read results. `open_run` returns a stored run, `resume` continues it, and `branch` continues it with other settings.
+`explain` measures what the absence of clients costs each method.
 
 >>> import fedsim
 >>> sorted(fedsim.__all__)[:4]
@@ -20,7 +21,7 @@ from fedsim.supported import unsupported_reason
 if TYPE_CHECKING:
     from fedsim.analysis.frames import load
     from fedsim.analysis.publish import figure, table
-    from fedsim.api import branch, compare, phase, resume, run, sweep
+    from fedsim.api import branch, compare, explain, phase, resume, run, sweep
     from fedsim.core.contracts import LinearSum, Rule
     from fedsim.core.training_method import LocalTrainingResult
     from fedsim.engine.run.run import Run, open_run
@@ -36,6 +37,7 @@ _WHERE = {
     "Run": "fedsim.engine.run.run",
     "branch": "fedsim.api",
     "compare": "fedsim.api",
+    "explain": "fedsim.api",
     "figure": "fedsim.analysis.publish",
     "load": "fedsim.analysis.frames",
     "open_run": "fedsim.engine.run.run",
@@ -54,6 +56,7 @@ __all__ = [
     "__version__",
     "branch",
     "compare",
+    "explain",
     "figure",
     "load",
     "open_run",

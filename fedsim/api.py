@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from fedsim.analysis.comparison import Comparison
     from fedsim.analysis.comparison_grid import ComparisonGrid
+    from fedsim.analysis.explanation import Explanation
     from fedsim.analysis.phase.map import PhaseMap
     from fedsim.analysis.results.compared import ComparedRun
     from fedsim.core import Rule
@@ -244,7 +245,6 @@ def compare(
         result.table["test_accuracy_difference"]
     """
     _reject_call_during_import()
-    from fedsim.scenario.tuning import Tuning
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target_metric_value
     from fedsim.study.personalization_variants import add_personalization_variants
@@ -256,10 +256,8 @@ def compare(
     changes: Sequence[str | tuple[str, Any]] = to_dotted_overrides(overrides)
     if personalization is not None:
         variants, changes = add_personalization_variants(source, variants, personalization, changes)
-    if tune is False or (isinstance(tune, Mapping) and tune.keys() & {field.name for field in fields(Tuning)}):
-        changes = [("tune", tune or None), *changes]
-        tune = None
-    scenario = load_scenario_with_strategies(source, variants, changes)
+    section, grid = _split_tuning(tune)
+    scenario = load_scenario_with_strategies(source, variants, [*section, *changes])
     return run_all(
         scenario,
         seeds=choose_seeds(scenario, seeds),
@@ -267,12 +265,89 @@ def compare(
         baseline=baseline,
         target=None if target is None else parse_target_metric_value(target),
         last=last,
-        tune=read_tuning_request(scenario, tune, tune_seeds, tune_metric),
+        tune=read_tuning_request(scenario, grid, tune_seeds, tune_metric),
         overwrite=overwrite,
         parallel=parallel,
         lanes=lanes,
         on_result=_print_run if verbose else None,
     )
+
+
+def explain(
+    source: str | os.PathLike[str] | Mapping[str, Any] | Scenario,
+    strategies: str | Mapping[str, Any] | Rule | Iterable[str | Mapping[str, Any] | Rule] | None = None,
+    seeds: SupportsIndex | Iterable[SupportsIndex] | None = None,
+    *,
+    full: bool = False,
+    metric: str | None = None,
+    last: int = 1,
+    tune: Mapping[str, Any] | Literal[False] | None = None,
+    out: str | os.PathLike[str] | None = None,
+    overwrite: bool = False,
+    parallel: int | None = None,
+    lanes: bool = True,
+    **overrides: Any,
+) -> Explanation:
+    """Measure what the timing of participation, and its inequality, cost each method.
+
+    Each method trains on the actual schedule, on its rounds in random order, and on as many clients drawn uniformly.
+    The cost of timing is the gain from the first to the second, and that of unequal participation the further gain.
+
+    Parameters
+    ----------
+    source, strategies, seeds, last : the scenario, methods, seeds and averaged evaluations, as in `compare`.
+    full : whether to train with all clients too, which gives the cost of small cohorts.
+    metric : the score. The default is the task's metric, such as the test accuracy.
+    tune : as in `compare`. Each method is tuned on the actual schedule, and keeps those settings.
+    out : the folder for all results. The default is `runs/explain-NAME-HASH`.
+    overwrite, parallel, lanes : the execution options, as in `compare`.
+    overrides : scenario values, as in `run`.
+
+    Returns
+    -------
+    Explanation : the scores, and the costs with their simultaneous paired intervals.
+
+    Raises
+    ------
+    ScenarioError : the scenario is invalid, or a shuffle would change more than who takes part when.
+
+    Examples
+    --------
+    ::
+
+        print(fedsim.explain("scenarios/quickstart.yaml", ["fedavg", "fedvarp"]))
+    """
+    _reject_call_during_import()
+    from fedsim.study.explain import explain as run_all
+    from fedsim.study.search.tuning_options import read_tuning_request
+    from fedsim.study.seeds import choose_seeds
+    from fedsim.study.strategy_lists import load_scenario_with_strategies
+
+    section, grid = _split_tuning(tune)
+    scenario = load_scenario_with_strategies(source, strategies, [*section, *to_dotted_overrides(overrides)])
+    return run_all(
+        scenario,
+        choose_seeds(scenario, seeds),
+        full=full,
+        metric=metric,
+        last=last,
+        tune=read_tuning_request(scenario, grid),
+        out=None if out is None else os.fspath(out),
+        overwrite=overwrite,
+        parallel=parallel,
+        lanes=lanes,
+    )
+
+
+def _split_tuning(
+    tune: Mapping[str, Any] | Literal[False] | None,
+) -> tuple[list[tuple[str, Any]], Mapping[str, Any] | None]:
+    """Return the argument `tune` either as an override of that section, or as a grid."""
+    from fedsim.scenario.tuning import Tuning
+
+    if tune is False or (isinstance(tune, Mapping) and tune.keys() & {field.name for field in fields(Tuning)}):
+        return [("tune", tune or None)], None
+    return [], tune
 
 
 def _print_run(run: ComparedRun) -> None:

@@ -45,6 +45,7 @@ COMMANDS_BY_TASK = {
     "Run more experiments": {
         "resume": ("fedsim.cli.run.resume:resume", "Continue a stopped run from its last checkpoint."),
         "branch": ("fedsim.cli.run.branch:branch", "Start a new run from another's state, with changed settings."),
+        "explain": ("fedsim.cli.study.explain:explain", "Measure what the absence of clients costs each method."),
         "sweep": ("fedsim.cli.study.sweep:sweep", "Run a grid or a hyperparameter search from `sweep:`."),
         "phase": ("fedsim.cli.study.phase:phase", "Show which strategy is best across a grid of two settings."),
         "reproduce": ("fedsim.cli.study.reproduce:reproduce", "Reproduce a paper's experiment and test its claims."),

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from hashlib import sha256
@@ -157,21 +157,8 @@ def compare(
     if tune is None and scenario.card is not None and scenario.card.tune is not None:
         log.warning("card.tune: is ignored by `fedsim compare`; move it to a section `tune`, or use `fedsim reproduce`")
     compared_seeds = choose_seeds(scenario, seeds)
-    prefix = f"compare-{slugify(scenario.name)}"
-
-    @cache
-    def plan(release: str | None) -> ComparisonPlan:
-        return plan_comparison(
-            scenario, compared_seeds, baseline, target, tune and continue_as(tune, release), loads_data=True
-        )
-
-    runs = plan(None if tune is None else _find_release(out, prefix, plan)).list_runs()
-    warn_of_lost_values(scenario, "compare", {} if tune is None else tune.all_axes)
-    warn_of_unused_seeds(scenario, compared_seeds)
-    trials = [run for run in runs if run.trial is not None]
     signals = signals or get_stop_signals()
-    with lock_study_folder(out, prefix, runs, initial_runs=trials or None) as folder:
-        study = plan(None if tune is None else find_earlier_release(folder))
+    with open_comparison(scenario, "compare", compared_seeds, out, tune, baseline, target) as (study, folder):
         runner = StudyRunner(
             folder,
             parallel,
@@ -184,6 +171,31 @@ def compare(
             progress=progress,
         )
         return write_results(scenario, folder, run_comparison(study, runner, last, extra_metrics, on_result))
+
+
+@contextmanager
+def open_comparison(
+    scenario: Scenario,
+    command: str,
+    seeds: tuple[int, ...],
+    out: str | Path | None,
+    tune: HyperparameterTuningOptions | None,
+    baseline: str | None = None,
+    target: TargetMetricValue | None = None,
+) -> Iterator[tuple[ComparisonPlan, Path]]:
+    """Plan a comparison and lock its folder, whose default name begins with the `command`."""
+    prefix = f"{command}-{slugify(scenario.name)}"
+
+    @cache
+    def plan(release: str | None) -> ComparisonPlan:
+        return plan_comparison(scenario, seeds, baseline, target, tune and continue_as(tune, release), loads_data=True)
+
+    runs = plan(None if tune is None else _find_release(out, prefix, plan)).list_runs()
+    warn_of_lost_values(scenario, "compare", {} if tune is None else tune.all_axes)
+    warn_of_unused_seeds(scenario, seeds)
+    trials = [run for run in runs if run.trial is not None]
+    with lock_study_folder(out, prefix, runs, initial_runs=trials or None) as folder:
+        yield plan(None if tune is None else find_earlier_release(folder)), folder
 
 
 def _find_release(out: str | Path | None, prefix: str, plan: Callable[[str], ComparisonPlan]) -> str | None:

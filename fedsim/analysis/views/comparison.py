@@ -45,14 +45,19 @@ _SIDES = {"above": "▲ above", "below": "▼ below", "": ""}
 _ARROWS = {"higher": " ↑", "lower": " ↓", None: ""}
 
 
+def find_score(comparison: ComparisonStatistics) -> ComparisonMetric | None:
+    """Return the first metric that the most methods have."""
+    results = comparison._results
+    scores = [m for m in comparison.measures if m.reduction == "final"] or comparison.measures
+    return max(
+        scores, key=lambda m: sum(results.is_measured(m.metric, label) for label in comparison.labels), default=None
+    )
+
+
 def build_answer(comparison: ComparisonStatistics) -> Table:
     """Return the one table that answers a comparison, with its caveats. `facts.py` has the further columns."""
     results, count = comparison._results, len(comparison.seeds)
-    # The score is the first metric that the most methods have.
-    scores = [m for m in comparison.measures if m.reduction == "final"] or comparison.measures
-    main = max(
-        scores, key=lambda m: sum(results.is_measured(m.metric, label) for label in comparison.labels), default=None
-    )
+    main = find_score(comparison)
     if main is None:
         return Table("No run has a result", ("",), ())
     table = _build_metric_table(comparison, main, ["difference"])

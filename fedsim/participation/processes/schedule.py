@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
 import numpy as np
-from annotated_types import Ge
+from annotated_types import Ge, Le
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.client_names import ClientIds
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.contracts import Ids
+from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.config import Participation
 from fedsim.participation.schedules.file import SavedSchedule, read_schedule
 
@@ -24,7 +24,7 @@ class CohortListReplayProcess:
 
     num_clients: int
     cohorts: tuple[Ids, ...]
-    probabilities: None = None
+    probabilities: Vector | None = None
 
     def cohort(self, round: int) -> Ids:
         """Return the client IDs that the schedule lists for a round."""
@@ -36,7 +36,7 @@ class CohortFileReplayProcess:
     """Replays the participants in a schedule file, and starts again after its last round. Rounds are read lazily."""
 
     saved: SavedSchedule
-    probabilities: None = None
+    probabilities: Vector | None = None
 
     @property
     def num_clients(self) -> int:
@@ -63,17 +63,25 @@ class Schedule(Participation):
     first column the clients. The path is relative to the scenario file."""
     client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
     """Whether `file` gives the data's client names, or positions from 0. By default, names are tried first."""
+    known_probabilities: tuple[Annotated[float, Ge(0), Le(1)], ...] | None = field(
+        default=None, metadata=ADDED_LATER, repr=False
+    )
+    """What a strategy with `probabilities: known` is told, with one entry per client. It does not change who takes
+    part. `fedsim explain` sets it for its shuffled schedules."""
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> ParticipationProcess:
         """Build the process that replays the listed participants or the schedule file."""
+        for key, message in self._check_known_probabilities(world):
+            raise ScenarioError(f"participation.{key}: {message}")
+        known = None if self.known_probabilities is None else np.array(self.known_probabilities, np.float64)
         if self.file is not None and self.cohorts is None:
             saved, problem = self._read_schedule_file(world)
             if saved is None:
                 raise ScenarioError(f"participation.file: {problem}")
-            return CohortFileReplayProcess(saved)
+            return CohortFileReplayProcess(saved, known)
         self.raise_if_invalid(world)
-        cohorts = self.cohorts or ()
-        return CohortListReplayProcess(world.num_clients, tuple(np.sort(np.array(c, dtype=np.int64)) for c in cohorts))
+        cohorts = tuple(np.sort(np.array(cohort, dtype=np.int64)) for cohort in self.cohorts or ())
+        return CohortListReplayProcess(world.num_clients, cohorts, known)
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the list of participants is missing, is empty or repeats a client."""
@@ -94,6 +102,11 @@ class Schedule(Participation):
         if self.file is not None:
             _, problem = self._read_schedule_file(world)
             yield from (("file", line) for line in (problem or "").splitlines())
+        yield from self._check_known_probabilities(world)
+
+    def _check_known_probabilities(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
+        if self.known_probabilities is not None and (count := len(self.known_probabilities)) != world.num_clients:
+            yield "known_probabilities", f"has {count} entries for {world.num_clients} clients; give one per client"
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if the schedule lists no client in the first `rounds` rounds, and None otherwise."""
