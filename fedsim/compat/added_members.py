@@ -8,10 +8,11 @@ import sys
 from collections.abc import Callable, Collection
 from dataclasses import MISSING, Field
 from functools import wraps
-from inspect import get_annotations, getattr_static, isfunction, signature
+from inspect import getattr_static, isfunction
 from typing import Any
 
 from fedsim.compat.signatures import accepts, count_equal_names, find_own_callers, list_users_members, read_signature
+from fedsim.compat.type_hints import get_annotations, signature
 
 log = logging.getLogger("fedsim")
 

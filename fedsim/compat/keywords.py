@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import wraps
-from inspect import isfunction, signature, unwrap
+from inspect import isfunction, unwrap
 from typing import Any
+
+from fedsim.compat.type_hints import signature
 
 
 def accept_old_keyword(function: Callable[..., Any], old: str, new: str) -> Callable[..., Any]:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Mapping
-from inspect import Parameter, isfunction, signature
+from inspect import Parameter, isfunction
 from types import CodeType
 from typing import Any
 
 from fedsim.compat.keywords import accept_current_keywords
 from fedsim.compat.signatures import get_function
+from fedsim.compat.type_hints import signature
 
 log = logging.getLogger(__name__)
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import dis
 from collections.abc import Iterator, Sequence
-from inspect import Signature, isfunction, signature, unwrap
+from inspect import Signature, isfunction, unwrap
 from itertools import pairwise
 from types import CodeType
 from typing import Any
+
+from fedsim.compat.type_hints import signature
 
 
 def get_function(member: Any) -> Any:

@@ -438,10 +438,8 @@ def _resolve_type_hints_one_by_one(owner: Any) -> dict[str, Any]:
     hints: dict[str, Any] = {}
     for definer in reversed(owner.__mro__) if isinstance(owner, type) else (inspect.unwrap(owner),):
         if isinstance(definer, type):
-            namespace, annotations = (
-                getattr(sys.modules.get(definer.__module__), "__dict__", {}),
-                vars(definer).get("__annotations__", {}),
-            )
+            namespace = getattr(sys.modules.get(definer.__module__), "__dict__", {})
+            annotations = definer.__annotations__ if inspect.get_annotations(definer) else {}
         else:
             namespace, annotations = definer.__globals__, inspect.get_annotations(definer)
         for name, hint in annotations.items():

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Literal
 
+from fedsim.compat.type_hints import evaluate_annotations
 from fedsim.core.config.input_files import resolve_path
 from fedsim.plugins.dataset_hash import hash_examples, hash_subset_of_examples
 from fedsim.plugins.entry_points import find_entry_points
@@ -35,6 +36,7 @@ from fedsim.plugins.loader import (
 )
 from fedsim.plugins.source_files import is_stdlib_or_site_packages_file
 from fedsim.plugins.stale_modules import find_files_edited_since_import
+from fedsim.plugins.start_method import keep_fork_as_default
 from fedsim.plugins.typo_suggestions import did_you_mean
 
 OBJECT_PREFIX = "object"
@@ -103,6 +105,10 @@ class PluginRef:
     import_folder: ModuleFolder | None = None
     has_content_hash: bool = False
     folder: str = "."
+
+    def __post_init__(self) -> None:
+        evaluate_annotations(self.target)
+        keep_fork_as_default()
 
     @property
     def is_covered_by_run_hash(self) -> bool:

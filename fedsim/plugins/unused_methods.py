@@ -15,6 +15,7 @@ from fedsim.compat.signatures import (
     list_users_members,
     read_signature,
 )
+from fedsim.compat.type_hints import get_annotations
 from fedsim.core.client_hooks import HOOK_METHODS, ClientHooks
 from fedsim.core.codec import Codec
 
@@ -66,7 +67,7 @@ def list_hook_methods(cls: type) -> frozenset[str]:
     hooks = frozenset(name for name in alike if find_own_callers(cls, name) <= {"create_client_hooks"})
     # Selectors had no hook methods in release 0.4, so a lone `check_setup` is their own unless it asks for ours.
     if hooks == {"check_setup"} and _is_selector(cls):
-        annotations = getattr(get_function(members["check_setup"]), "__annotations__", {})
+        annotations = get_annotations(get_function(members["check_setup"]))
         return hooks if "ClientSetup" in str(annotations) else frozenset()
     return hooks
 

@@ -6,9 +6,9 @@ A key has the same limit in every built-in section. `tests/scenario/test_count_l
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from inspect import get_annotations
 from typing import Any
 
+from fedsim.compat.type_hints import get_annotations
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 
 _KEYS_BY_LIMIT = {

@@ -10,6 +10,8 @@ from typing import Any
 
 from torch import fx, nn
 
+from fedsim.compat.type_hints import evaluate_annotations
+
 _TRACING = threading.Lock()
 
 
@@ -28,6 +30,7 @@ def trace(
     `records_buffers`, operations on buffers are recorded instead of being run. `is_leaf` selects further submodules
     whose calls are recorded as one operation.
     """
+    evaluate_annotations(module)
     # The standard tracer would intercept all modules in the process, including one that another thread is evaluating.
     with _TRACING, _recording_len(module) if records_len else nullcontext():
         tracer = tracer or SingleThreadTracer(is_leaf)

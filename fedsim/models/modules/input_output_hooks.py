@@ -6,7 +6,6 @@ other calls alone, such as `module(**batch, labels=y).loss` in a custom training
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -16,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fedsim.compat.type_hints import signature
 from fedsim.core import ScenarioError
 from fedsim.core.model_input_fields import ATTENTION_MASK, InputFields
 from fedsim.models.modules import torch_private
@@ -108,7 +108,7 @@ class _UnpackDictInputsHook:
 
 def _find_forward_keyword_names(module: nn.Module, fields: InputFields) -> tuple[str, ...] | None:
     """Return the names of the inputs that a module's `forward` takes as keywords, or None if it takes one dict."""
-    parameters = inspect.signature(module.forward).parameters.values()
+    parameters = signature(module.forward).parameters.values()
     named = [
         parameter for parameter in parameters if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
     ]
