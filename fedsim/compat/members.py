@@ -9,37 +9,10 @@ from functools import cached_property
 from inspect import getattr_static, isfunction, isroutine
 from typing import Any
 
+from fedsim.compat.descriptors import NO_VALUE, AttributeAlias, MethodAlias, UsersHelper
 from fedsim.compat.keywords import accept_current_keywords, accept_old_keyword
-from fedsim.compat.name_clashes import UsersHelper, install_helper, is_helper
+from fedsim.compat.name_clashes import find_helpers, has_own_use_for, is_built_in
 from fedsim.compat.patches import forward_to_old_name
-
-_NO_VALUE: Any = object()
-
-
-class MethodAlias:
-    """A descriptor that makes a renamed method or property available under both its old and its new name.
-
-    The alias holds that definition instead of looking `name` up on the instance. A call through `super()` would
-    otherwise find the caller's own override again.
-    """
-
-    def __init__(self, name: str, value: Any) -> None:
-        self.name, self.value = name, value
-
-    def __get__(self, instance: object, owner: type) -> Any:
-        if self.name in getattr(instance, "__dict__", ()):
-            return vars(instance)[self.name]
-        if self.value is _NO_VALUE:
-            return getattr(owner if instance is None else instance, self.name)
-        bind = getattr(type(self.value), "__get__", None)
-        return self.value if bind is None else bind(self.value, instance, owner)
-
-
-class AttributeAlias(MethodAlias):
-    """A second name for a class attribute, an instance attribute or a dataclass field, which can also be assigned."""
-
-    def __set__(self, instance: object, value: Any) -> None:
-        object.__setattr__(instance, self.name, value)
 
 
 def add_member_aliases(base: type[Any], new_names: Mapping[str, str], *, patchable: bool = False) -> None:
@@ -61,10 +34,12 @@ def add_member_aliases(base: type[Any], new_names: Mapping[str, str], *, patchab
     """
 
     def add_to(cls: type[Any]) -> None:
-        helpers = _protect_helpers(cls, base, new_names)
+        helpers = find_helpers(cls, base, new_names)
         for old, new in new_names.items():
             if new not in helpers:
                 _add_missing_name(cls, base, old, new, patchable)
+            elif helpers[new] is not MISSING:
+                _install_helper(cls, old, new, helpers[new], _collect_old_keywords(base, new))
         for subclass in cls.__subclasses__():
             add_to(subclass)
 
@@ -89,13 +64,13 @@ def _add_missing_name(cls: type[Any], base: type[Any], old: str, new: str, patch
     is_done = owner is not cls and issubclass(owner, base)
     if is_done or isinstance(members.get(old), MethodAlias) or (old in members and new in members):
         return
-    if old not in members and any(_has_own_use_for(parent, base, old, new) for parent in cls.__mro__[1:]):
+    if old not in members and any(has_own_use_for(parent, base, old, new) for parent in cls.__mro__[1:]):
         return
     defined, missing = (old, new) if old in members else (new, old)
-    value = members.get(defined, _NO_VALUE)
+    value = members.get(defined, NO_VALUE)
     old_keywords = _collect_old_keywords(cls, new)
     can_forward = (isfunction(value) or type(value) is property) and not getattr(value, "__isabstractmethod__", False)
-    if patchable and can_forward and (defined == old or _is_built_in(cls, base)):
+    if patchable and can_forward and (defined == old or is_built_in(cls, base)):
         forward_to_old_name(cls, old, new, value, old_keywords)
         return
     if defined == old and isfunction(value):
@@ -104,42 +79,20 @@ def _add_missing_name(cls: type[Any], base: type[Any], old: str, new: str, patch
     type.__setattr__(cls, missing, (MethodAlias if is_method else AttributeAlias)(defined, value))
 
 
-def _has_own_use_for(cls: type, base: type, old: str, new: str) -> bool:
-    """Return whether a user's class overrides a method under its current name and has a helper with the old name."""
-    helper, override = vars(cls).get(old), vars(cls).get(new)
-    is_separate = isfunction(helper) and isfunction(override) and helper is not override
-    return is_separate and not hasattr(override, "old_name") and not _is_built_in(cls, base)
-
-
-def _is_built_in(cls: type, base: type) -> bool:
-    return cls is base or cls.__module__.startswith("fedsim.")
-
-
 def _collect_old_keywords(cls: type, name: str) -> dict[str, str]:
     return dict(ChainMap(*(getattr(vars(owner).get(name), "old_keywords", {}) for owner in cls.__mro__)))
 
 
-def _protect_helpers(cls: type[Any], base: type[Any], new_names: Mapping[str, str]) -> set[str]:
-    """Keep fedsim from calling the user's helpers that happen to have a current name, and return their names."""
-    if _is_built_in(cls, base):
-        return set()
-    mixins = [owner for owner in cls.__mro__[1:] if not (issubclass(owner, base) or issubclass(base, owner))]
-    members = ChainMap(*(dict(vars(owner)) for owner in (cls, *mixins) if not _is_built_in(owner, base)))
-    styles = {
-        "old" if old in members else "new" for old, new in new_names.items() if (old in members) != (new in members)
-    }
-    helpers = set()
-    for old, new in new_names.items():
-        if any(isinstance(vars(owner).get(new), UsersHelper) for owner in cls.__mro__):
-            helpers.add(new)
-        elif new in members:
-            is_old = "old" in styles and (old not in members or "new" not in styles)
-            release = "old" if is_old else "new" if styles == {"new"} else None
-            if is_helper(cls, old, new, members, getattr_static(base, new, None), release):
-                helpers.add(new)
-        if new in helpers and new in members:
-            install_helper(cls, old, new, members[new], _collect_old_keywords(base, new))
-    return helpers
+def _install_helper(cls: type, old: str, new: str, member: Any, old_keywords: Mapping[str, str]) -> None:
+    """Hide the member that a class has under the name `new` from fedsim."""
+    if isinstance(member, UsersHelper):
+        return
+    if getattr(member, "__globals__", {}).get("__name__", "").startswith("fedsim."):
+        # fedsim derived this class from a plugin, to report the errors of the real method.
+        type.__setattr__(cls, old, member)
+        type.__delattr__(cls, new)
+    else:
+        type.__setattr__(cls, new, UsersHelper(old, member, old_keywords))
 
 
 def _is_stored_in_instance(cls: type, old: str) -> bool:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import dis
+import sys
 from collections.abc import Iterator, Sequence
-from inspect import Signature, isfunction, unwrap
+from inspect import Parameter, Signature, isfunction, unwrap
 from itertools import pairwise
 from types import CodeType
 from typing import Any
@@ -80,3 +81,31 @@ def find_own_callers(cls: type, name: str) -> set[str]:
     own = {(source, name) for source in ("self", "cls", *(base.__name__ for base in cls.__mro__))}
     members = list_users_members(cls).items()
     return {other for other, member in members if other != name and own.intersection(list_attribute_reads(member))}
+
+
+def can_replace(member: Any, expected: Any) -> bool:
+    """Return whether `member` can be used in the way in which fedsim uses `expected`."""
+    if get_function(member) is None or get_function(expected) is None:
+        return not (isfunction(member) or isfunction(expected))
+    if isinstance(member, property) != isinstance(expected, property):
+        return False
+    needed, accepted = _count_arguments(member)
+    fewest, most = _count_arguments(expected)
+    return needed <= most and accepted >= fewest
+
+
+def _count_arguments(member: Any) -> tuple[int, int]:
+    """Return the least and the greatest number of arguments that a method takes, including `self`."""
+    parameters = signature(get_function(member)).parameters.values()
+    named = [one for one in parameters if one.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
+    implicit = int(isinstance(member, staticmethod))
+    required = implicit + sum(one.default is Parameter.empty for one in named)
+    return required, (implicit + len(named) if len(named) == len(parameters) else sys.maxsize)
+
+
+def mentions(member: Any, name: str) -> bool:
+    def is_in(code: CodeType) -> bool:
+        return name in code.co_names or any(is_in(part) for part in code.co_consts if isinstance(part, CodeType))
+
+    function = get_function(member)
+    return function is not None and is_in(function.__code__)

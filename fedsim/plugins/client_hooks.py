@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from dataclasses import is_dataclass
 
-from fedsim.compat.added_members import HiddenHelper
+from fedsim.compat.descriptors import HiddenHelper
 from fedsim.compat.signatures import find_own_callers
 from fedsim.core.client_hooks import HOOK_METHODS, STEP_METHODS, ClientHooks
 from fedsim.core.contracts import Correction, Rule

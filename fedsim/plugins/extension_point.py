@@ -26,8 +26,7 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, ClassVar, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 from weakref import WeakSet, WeakValueDictionary
 
-from fedsim.compat.added_members import HiddenField, is_hidden_helper
-from fedsim.compat.members import AttributeAlias
+from fedsim.compat.descriptors import AttributeAlias, HiddenField, is_hidden_helper
 from fedsim.core.config.class_cache import clear_class_caches
 from fedsim.core.config.input_files import InputPath, InputPathMarker, resolve_input_paths
 from fedsim.plugins.entry_points import find_entry_points

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 from inspect import isfunction
 
-from fedsim.compat.added_members import HiddenField, HiddenHelper
+from fedsim.compat.descriptors import HiddenField, HiddenHelper
 from fedsim.compat.signatures import (
     accepts,
     count_equal_names,

@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.compat.members import MethodAlias
+from fedsim.compat.descriptors import MethodAlias
 from fedsim.compat.tables import MOVED, RENAMED
 from fedsim.core import Cohort, Population, Reply
 from fedsim.metrics import Metric
