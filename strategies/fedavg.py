@@ -23,6 +23,7 @@ from typing import Annotated, ClassVar, Literal
 
 from annotated_types import Ge, Gt, Lt
 
+from fedsim.compat.name_clashes import read_option
 from fedsim.core.config.key_aliases import accept_keyword_aliases
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
@@ -31,7 +32,6 @@ from fedsim.strategies.inverse_probability import (
     InverseProbabilities,
     Probabilities,
     create_inverse_probabilities,
-    get_cutoff,
 )
 
 
@@ -65,7 +65,7 @@ class FedAvg(Rule[InverseProbabilities]):
 
     def start(self, params: Parameters, population: Population) -> InverseProbabilities:
         source = self.probabilities if self.normalise == "inverse_probability" else "known"
-        return create_inverse_probabilities(source, population, get_cutoff(self))
+        return create_inverse_probabilities(source, population, read_option(self, "cutoff"))
 
     def ask(self, state: InverseProbabilities, cohort: Cohort) -> dict[str, LinearSum]:
         weights = state.population.weights[cohort.clients]

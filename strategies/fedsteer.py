@@ -33,11 +33,12 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge, Gt
 
+from fedsim.compat.name_clashes import read_option
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import ClientRows, Cohort, Diagnostics, Ids, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies import inverse_probability
-from fedsim.strategies.inverse_probability import Cutoff, InverseProbabilities, Probabilities, get_cutoff
+from fedsim.strategies.inverse_probability import Cutoff, InverseProbabilities, Probabilities
 
 TINY = 1e-8
 """Added to a norm before dividing by it."""
@@ -128,7 +129,9 @@ class FedSteer(Rule[FedSteerState]):
         ):  # Some datasets give N only when they are loaded.
             raise ScenarioError(f"strategy.{key}: {message}")
         inverse_probabilities, basis = (
-            inverse_probability.create_inverse_probabilities(self.probabilities, population, get_cutoff(self)),
+            inverse_probability.create_inverse_probabilities(
+                self.probabilities, population, read_option(self, "cutoff")
+            ),
             np.zeros((len(core), size)),
         )
         return FedSteerState(

@@ -30,6 +30,7 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
+from fedsim.compat.name_clashes import read_option
 from fedsim.core.config.key_aliases import accept_keyword_aliases
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, SumRequest, Sums, Vector
@@ -39,7 +40,6 @@ from fedsim.strategies.inverse_probability import (
     Probabilities,
     check_uniform_weights,
     create_inverse_probabilities,
-    get_cutoff,
 )
 
 
@@ -73,7 +73,8 @@ class FedVARP(Rule[FedStaleState]):
 
     def start(self, params: Parameters, population: Population) -> FedStaleState:
         source = self.probabilities if self.normalise == "inverse_probability" else "known"
-        return FedStaleState(np.zeros(len(params)), create_inverse_probabilities(source, population, get_cutoff(self)))
+        inverse = create_inverse_probabilities(source, population, read_option(self, "cutoff"))
+        return FedStaleState(np.zeros(len(params)), inverse)
 
     def ask(self, state: FedStaleState, cohort: Cohort) -> Mapping[str, SumRequest]:
         """Request sum_S (delta_i - h_i): exact for v, and with delta_i rounded as it is stored for H."""

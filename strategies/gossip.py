@@ -55,15 +55,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from inspect import get_annotations
-from typing import Annotated, Any, ClassVar, Literal, get_args
+from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt, Le
 
+from fedsim.compat.name_clashes import read_option, read_preset
 from fedsim.core import ClientHooks, EnvironmentInfo, PeerRule, ScenarioError
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.state_serialization import SAVED_AS
@@ -104,8 +103,6 @@ PRESETS: Mapping[str, Mapping[str, Any]] = {
         "mean_of": "active",
     },
 }
-LaterOption = Literal["balance", "cutoff", "mean_of", "average"]
-"""The options whose names a subclass may have taken before fedsim did. Read them with `read_option`."""
 
 
 def merge(
@@ -200,7 +197,6 @@ class Gossip(TracksExplicitKeys, PeerRule):
     """
 
     _presets = PRESETS
-    _pulls_for_any_rejoin = False
     privacy_kinds = ("dp_sgd", "local")
     lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(
         ("server_model", "single_rule", "linear_aggregation"), "is a gossip strategy, which has no server"
@@ -255,9 +251,6 @@ class Gossip(TracksExplicitKeys, PeerRule):
     """What turns a client's models into one before the correction: `mean`, or your function of (models, weights)."""
 
     def __post_init__(self) -> None:
-        behaviors = get_behaviors()
-        if behaviors.offers_pulls and not behaviors.respects_own_rejoin:
-            object.__setattr__(self, "_pulls_for_any_rejoin", True)
         for key, value in self.preset_values.items():
             # An explicit value overrides the preset, even if it equals the default.
             if not self.was_key_set_by_user(key):
@@ -265,7 +258,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
 
     @property
     def preset_values(self) -> Mapping[str, Any]:
-        return {key: value for key, value in PRESETS.get(self.preset or "", {}).items() if not _is_own(self, key)}
+        return read_preset(self)
 
     @property
     def needs(self) -> tuple[str, ...]:
@@ -383,22 +376,8 @@ class Gossip(TracksExplicitKeys, PeerRule):
 
 
 def pulls_on_rejoin(rule: Gossip) -> bool:
-    """Return whether the built-in pulls are on. A subclass that declares `rejoin` with another type has its own."""
-    declared = next(types["rejoin"] for types in map(get_annotations, type(rule).__mro__) if "rejoin" in types)
-    is_built_in = str(declared).endswith("Literal['keep', 'pull']") or rule.preset in ("churn", "rare")
-    return (is_built_in or rule._pulls_for_any_rejoin) and rule.rejoin == "pull"
-
-
-def read_option(rule: Gossip, name: LaterOption) -> Any:
-    """Return an option's value. If a subclass has its own of that name, return that of the preset, or the default."""
-    if _is_own(rule, name):
-        return PRESETS.get(rule.preset or "", {}).get(name, getattr(Gossip, name))
-    return getattr(rule, name)
-
-
-def _is_own(rule: Gossip, name: str) -> bool:
-    users = (cls for cls in type(rule).__mro__ if cls not in Gossip.__mro__)
-    return name in get_args(LaterOption) and any(name in get_annotations(cls) for cls in users)
+    """Return whether a returning client first copies a neighbor's model."""
+    return bool(read_option(rule, "rejoin") == "pull")
 
 
 def find_custom_average(rule: Gossip) -> CustomAverage | None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from inspect import get_annotations
 from typing import Annotated, Literal
 
 import numpy as np
@@ -77,12 +76,6 @@ class InverseProbabilities:
 def _list_present(cohort: Cohort) -> Ids:
     # p_i is the availability, so the clients that a selector's draw skipped count as present.
     return cohort.clients if cohort.draw is None else np.union1d(cohort.clients, cohort.draw.skipped)
-
-
-def get_cutoff(rule: object) -> int | None:
-    """Return the built-in option `cutoff`, or None if a user's subclass has its own member of that name."""
-    owner = next((cls for cls in type(rule).__mro__ if "cutoff" in {*vars(cls), *get_annotations(cls)}), object)
-    return getattr(rule, "cutoff", None) if owner.__module__.startswith("fedsim.") else None
 
 
 def create_inverse_probabilities(

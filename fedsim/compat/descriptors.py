@@ -12,6 +12,7 @@ from typing import Any
 from fedsim.compat.keywords import accept_current_keywords
 
 NO_VALUE: Any = object()
+OLD_OVERRIDES = "__old_overrides__"
 
 
 class MethodAlias:
@@ -36,7 +37,12 @@ class MethodAlias:
 class AttributeAlias(MethodAlias):
     """A second name for a class attribute, an instance attribute or a dataclass field, which can also be assigned."""
 
+    own_old_name: str | None = None
+    """The alias's own name, if that is the old one."""
+
     def __set__(self, instance: object, value: Any) -> None:
+        if self.own_old_name is not None:
+            note_old_override(type(instance), self.own_old_name, self.name)
         object.__setattr__(instance, self.name, value)
 
 
@@ -90,13 +96,34 @@ class HiddenField(HiddenHelper):
         if caller.f_globals.get("__name__", "").startswith("fedsim.") and (instance is None or is_spelled_out):
             member = getattr_static(self.base, self.name)
             return member.__get__(instance, owner) if hasattr(type(member), "__get__") else member
-        value = getattr(instance, "__dict__", {}).get(self.name, self.helper)
-        # If `dataclass` saw a Field again after naming it, it would replace this descriptor with the default.
-        if isinstance(value, Field) and value.name:
-            value = value.default
-        if value is MISSING:
-            raise AttributeError(self.name)
-        return value
+        return _read_field(instance, self.name, self.helper)
+
+
+class OwnField:
+    """A user's dataclass field with an old name. It hides the inherited alias, also if it has no default."""
+
+    def __init__(self, name: str, default: Any) -> None:
+        self.name = name
+        self.default = default
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        return _read_field(instance, self.name, self.default)
+
+
+def _read_field(instance: object, name: str, default: Any) -> Any:
+    value = getattr(instance, "__dict__", {}).get(name, default)
+    # If `dataclass` saw a Field again after naming it, it would replace the descriptor with the default.
+    if isinstance(value, Field) and value.name:
+        value = value.default
+    if value is MISSING:
+        raise AttributeError(name)
+    return value
+
+
+def note_old_override(cls: type, old: str, new: str) -> None:
+    """Record that a user's class overrides a member under its old name, so that a run can say so."""
+    if not cls.__module__.startswith("fedsim.") and old not in vars(cls).get(OLD_OVERRIDES, ()):
+        type.__setattr__(cls, OLD_OVERRIDES, {**vars(cls).get(OLD_OVERRIDES, {}), old: new})
 
 
 def is_hidden_helper(cls: type, name: str) -> bool:

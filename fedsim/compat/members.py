@@ -9,10 +9,11 @@ from functools import cached_property
 from inspect import getattr_static, isfunction, isroutine
 from typing import Any
 
-from fedsim.compat.descriptors import NO_VALUE, AttributeAlias, MethodAlias, UsersHelper
+from fedsim.compat.descriptors import NO_VALUE, AttributeAlias, MethodAlias, UsersHelper, note_old_override
 from fedsim.compat.keywords import accept_current_keywords, accept_old_keyword
-from fedsim.compat.name_clashes import find_helpers, has_own_use_for, is_built_in
+from fedsim.compat.name_clashes import find_helpers, find_own_field, has_own_use_for, is_built_in
 from fedsim.compat.patches import forward_to_old_name
+from fedsim.compat.signatures import list_users_members
 
 
 def add_member_aliases(base: type[Any], new_names: Mapping[str, str], *, patchable: bool = False) -> None:
@@ -34,8 +35,14 @@ def add_member_aliases(base: type[Any], new_names: Mapping[str, str], *, patchab
     """
 
     def add_to(cls: type[Any]) -> None:
-        helpers = find_helpers(cls, base, new_names)
+        renamed = {}
         for old, new in new_names.items():
+            if own_field := find_own_field(cls, base, old, new):
+                type.__setattr__(cls, old, own_field)
+            else:
+                renamed[old] = new
+        helpers = find_helpers(cls, base, renamed)
+        for old, new in renamed.items():
             if new not in helpers:
                 _add_missing_name(cls, base, old, new, patchable)
             elif helpers[new] is not MISSING:
@@ -67,6 +74,8 @@ def _add_missing_name(cls: type[Any], base: type[Any], old: str, new: str, patch
     if old not in members and any(has_own_use_for(parent, base, old, new) for parent in cls.__mro__[1:]):
         return
     defined, missing = (old, new) if old in members else (new, old)
+    if defined == old:
+        note_old_override(cls, old, new)
     value = members.get(defined, NO_VALUE)
     old_keywords = _collect_old_keywords(cls, new)
     can_forward = (isfunction(value) or type(value) is property) and not getattr(value, "__isabstractmethod__", False)
@@ -76,7 +85,10 @@ def _add_missing_name(cls: type[Any], base: type[Any], old: str, new: str, patch
     if defined == old and isfunction(value):
         value = accept_current_keywords(value, old_keywords)
     is_method = isinstance(value, property) or isroutine(value)
-    type.__setattr__(cls, missing, (MethodAlias if is_method else AttributeAlias)(defined, value))
+    alias = (MethodAlias if is_method else AttributeAlias)(defined, value)
+    if isinstance(alias, AttributeAlias) and missing == old:
+        alias.own_old_name = old
+    type.__setattr__(cls, missing, alias)
 
 
 def _collect_old_keywords(cls: type, name: str) -> dict[str, str]:
@@ -93,6 +105,8 @@ def _install_helper(cls: type, old: str, new: str, member: Any, old_keywords: Ma
         type.__delattr__(cls, new)
     else:
         type.__setattr__(cls, new, UsersHelper(old, member, old_keywords))
+        if old in list_users_members(cls):
+            note_old_override(cls, old, new)
 
 
 def _is_stored_in_instance(cls: type, old: str) -> bool:

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import wraps
+from inspect import getattr_static
 from typing import Any
 
+from fedsim.compat.descriptors import OwnField
 from fedsim.compat.keywords import accept_current_keywords
 
 
@@ -40,7 +42,9 @@ def forward_to_old_name(cls: type, old: str, new: str, method: Any, old_keywords
 def is_patched(cls: type, name: str) -> bool:
     """Return whether the method with this current name has been replaced under its old name."""
     method = getattr(cls, name)
-    return hasattr(method, "old_name") and getattr(cls, method.old_name) is not method.__wrapped__
+    if not hasattr(method, "old_name") or getattr(cls, method.old_name, None) is method.__wrapped__:
+        return False
+    return not isinstance(getattr_static(cls, method.old_name), OwnField)
 
 
 def _find_patch(owner: type, old: str, new: str, forwarder: Any, method: Any) -> Any:
@@ -49,7 +53,7 @@ def _find_patch(owner: type, old: str, new: str, forwarder: Any, method: Any) ->
     for cls in owner.__mro__:
         members = cls.__dict__
         if new not in members:
-            if old in members and patch is method and hasattr(cls, new):
+            if old in members and patch is method and hasattr(cls, new) and not isinstance(members[old], OwnField):
                 patch = members[old]
         elif members[new] is forwarder:
             return members.get(old, method) if patch is method else patch

@@ -104,6 +104,8 @@ def _count_arguments(member: Any) -> tuple[int, int]:
 
 
 def mentions(member: Any, name: str) -> bool:
+    """Return whether a method's code uses an attribute or a global of this name."""
+
     def is_in(code: CodeType) -> bool:
         return name in code.co_names or any(is_in(part) for part in code.co_consts if isinstance(part, CodeType))
 

@@ -165,6 +165,12 @@ class Behaviors:
     )
     offers_pulls: bool = since("0.7", "Gossip has the option `rejoin: pull`.")
     respects_own_rejoin: bool = since("0.8", "A subclass's own option `rejoin` does not turn on gossip's pulls.")
+    reads_type_of_rejoin: bool = since(
+        "0.9", "A subclass's `rejoin` is gossip's built-in option if it has that option's type, in any spelling."
+    )
+    keeps_options_with_old_names: bool = corrected_in(
+        "0.9", "A plugin's option, such as `idle: int`, overrides no member of another type that once had its name."
+    )
     reports_isolation: bool = since("0.7", "Gossip reports `isolated_fraction`.")
     reports_gossip_bias: bool = since("0.8", "Gossip reports `objective_tv` and `group_weight`.")
     gossips_on_gpu: bool = since("0.8", "On a GPU, gossip merges and corrects the models there, instead of with NumPy.")

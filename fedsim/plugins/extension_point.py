@@ -24,11 +24,13 @@ from operator import or_
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, ClassVar, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
-from weakref import WeakSet, WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 from fedsim.compat.descriptors import AttributeAlias, HiddenField, is_hidden_helper
+from fedsim.compat.name_clashes import explain_clashes, find_false_statement
 from fedsim.core.config.class_cache import clear_class_caches
 from fedsim.core.config.input_files import InputPath, InputPathMarker, resolve_input_paths
+from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.errors import InvalidPluginError, format_error, wrap_user_method
 from fedsim.plugins.reference import (
@@ -36,6 +38,7 @@ from fedsim.plugins.reference import (
     PluginRef,
     PythonObjectInScenario,
     build_plugin_ref_from_object,
+    find_definition_file_and_line,
     is_plugin_reference,
     load_plugin_from_reference,
 )
@@ -87,7 +90,8 @@ class PluginConfig:
     def __reduce__(self) -> tuple[Any, ...]:
         # Every class with this mixin is a dataclass, but the type checker cannot know that.
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.init and f.name != self.key}  # type: ignore[arg-type]
-        return _unpickle_plugin_config, (self.extension_point, self.plugin_ref, values)
+        state = {name: value for name, value in vars(self).items() if name == "_stored_behaviors"}
+        return _unpickle_plugin_config, (self.extension_point, self.plugin_ref, values), state or None
 
 
 def is_users(component: object) -> bool:
@@ -161,6 +165,8 @@ class ExtensionPoint:
             if isinstance(name, PythonObjectInScenario)
             else load_plugin_from_reference(name, folder, self.group)
         )
+        # This comes first, because a clash may be why the class is rejected.
+        warn_about_clashes(plugin_ref.target)
         config_class = self.get_config_class(plugin_ref.with_option_keys(tuple(keys), folder))
         if isinstance(plugin_ref.target, type):
             warn_about_unused_methods(plugin_ref.target, config_class)
@@ -192,6 +198,20 @@ class ExtensionPoint:
 
 _config_classes: WeakValueDictionary[Any, type] = WeakValueDictionary()
 _inspected: WeakSet[type] = WeakSet()
+_reported_clashes: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()
+
+
+def warn_about_clashes(component: object) -> None:
+    """Warn once about each member of a user's class or object that may not mean what its author thinks."""
+    cls = component if isinstance(component, type) else type(component)
+    target = component.plugin_ref.target if isinstance(component, PluginConfig) else None
+    written = target if isinstance(target, type) else cls
+    for text in explain_clashes(cls, getattr(component, "_stored_behaviors", None) or get_behaviors()):
+        reported = _reported_clashes.setdefault(written, set())
+        # The class that fedsim derives from a plugin has a capitalized name.
+        if text.lower() not in reported:
+            reported.add(text.lower())
+            log.warning("%s: warning: %s", find_definition_file_and_line(written) or written.__module__, text)
 
 
 def warn_about_unused_methods(cls: type, role: type) -> None:
@@ -239,6 +259,8 @@ def check_plugin_subclass(
     missing = sorted(getattr(cls, "__abstractmethods__", ()))
     if missing:
         raise build_invalid_plugin_error(extension_point, plugin_ref, f"lacks {' and '.join(missing)}; {needs}")
+    if reason := find_false_statement(cls):
+        raise build_invalid_plugin_error(extension_point, plugin_ref, reason)
     hints = _resolve_type_hints(cls)
     for option in fields(cls):
         for kind in _iterate_nested_types(hints.get(option.name)):

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from fedsim.compat.name_clashes import read_option
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask
-from fedsim.strategies.gossip import Gossip, read_option
+from fedsim.strategies.gossip import Gossip
 
 MAX_INACTIVE_SHARE = 1 / 5 + 1e-9
 

@@ -9,11 +9,12 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from fedsim.compat.name_clashes import read_option
 from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
 from fedsim.graphs.graph import Graph
 from fedsim.graphs.sampled import TopologyAmongPresent
-from fedsim.strategies.gossip import Gossip, GossipState, find_graph, read_option
+from fedsim.strategies.gossip import Gossip, GossipState, find_graph
 from fedsim.strategies.participation_intervals import update_interval_estimator
 from fedsim.strategies.peers.exchange import GossipExchangeResult, drop_edges
 

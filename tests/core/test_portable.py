@@ -33,7 +33,8 @@ GUARDED = {
 WITHOUT_LINUX = """
 import os, sys
 sys.modules["fcntl"] = sys.modules["resource"] = sys.modules["psutil"] = None
-del os.memfd_create, os.sched_getaffinity
+vars(os).pop("memfd_create", None)
+del os.sched_getaffinity
 def hidden(asked):
     def ask(path, *more, **options):
         if str(path).startswith("/proc"):

@@ -19,6 +19,7 @@ from fedsim.backends.grid import CollectedReplies
 from fedsim.clients.gossip.node import OWN_MODELS
 from fedsim.clients.gossip.state import GossipSettings
 from fedsim.clients.personal.trainer import find_full_model_trainer
+from fedsim.compat.name_clashes import read_option
 from fedsim.core.codec import VALUE_BYTES
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.rng import Mask
@@ -39,7 +40,7 @@ from fedsim.metrics.registry import is_built_in_metric
 from fedsim.participation.departures import Departures, find_last_rounds
 from fedsim.participation.simulator import RoundAttendance
 from fedsim.server.gossip import GossipRoundResult, GossipStrategy, decode_replies
-from fedsim.strategies.gossip import GossipState, find_graph, read_option
+from fedsim.strategies.gossip import GossipState, find_graph
 from fedsim.strategies.peers.isolation import compute_isolated_fraction
 from fedsim.strategies.peers.mean_model import mark_trained, select_counted
 from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix, compute_spectral_gap

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from fedsim.compat.name_clashes import read_option
 from fedsim.core import Population
 from fedsim.core.contracts import WEIGHT, Ids
 from fedsim.engine.round.feature import RoundFeature, RoundRecord
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.server.base import RoundResult
-from fedsim.strategies.inverse_probability import get_cutoff
 from fedsim.strategies.robust import RobustRule
 
 log = logging.getLogger("fedsim")
@@ -50,7 +50,7 @@ def _find_dominant_client(rule: object, outcome: RoundResult, population: Popula
     top = shares.argmax()
     # Under full participation, the shares sum to 1.
     dominates = shares[top] > max(1.001, shares.sum() - shares[top])
-    if dominates and estimates[top] >= LONG_INTERVAL and get_cutoff(rule) is None:
+    if dominates and estimates[top] >= LONG_INTERVAL and read_option(rule, "cutoff") is None:
         cause = f"client {clients[top]} has the estimated weight 1/p = {estimates[top]:.0f} after a long absence"
         effect = f"its update counts as {shares[top]:.3g} full rounds"
         yield "cutoff", f"{cause}, so {effect}; set `cutoff` to bound the weight (FedAU uses 50)"

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from math import prod
 
+from fedsim.compat.name_clashes import read_option
 from fedsim.compression.none import NoCompression
 from fedsim.core import Problem, Strategy
 from fedsim.core.contracts import Ids
@@ -33,7 +34,6 @@ from fedsim.scenario.scenario import Scenario, Variant
 from fedsim.scenario.yaml_tree import find_yaml_node_at_path, find_yaml_node_or_ancestor
 from fedsim.strategies import get_catalog
 from fedsim.strategies.gossip import Gossip
-from fedsim.strategies.inverse_probability import get_cutoff
 
 FLOWER_ADAPTIVE_CLIPPING = (
     "DifferentialPrivacyClientSideAdaptiveClipping",
@@ -182,7 +182,7 @@ def _find_ineffective_strategy_options(rule: Strategy) -> Iterator[tuple[str, st
     if divides_by != "inverse_probability" and getattr(rule, "probabilities", "known") != "known":
         yield "probabilities", f"has no effect with `normalise: {divides_by}`; only inverse_probability uses it"
     is_estimated = divides_by == "inverse_probability" and getattr(rule, "probabilities", "estimated") == "estimated"
-    if not is_estimated and get_cutoff(rule) not in (None, getattr(type(rule), "cutoff", None)):
+    if not is_estimated and read_option(rule, "cutoff") not in (None, getattr(type(rule), "cutoff", None)):
         yield "cutoff", "has no effect, because the rule does not divide by estimated probabilities"
     if getattr(rule, "flower", None) in FLOWER_ADAPTIVE_CLIPPING:
         text = "Flower 1.41's adaptive clipping moves its bound the wrong way: the bound falls when updates are clipped"

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from fedsim.compat.name_clashes import read_option
 from fedsim.compat.signatures import find_own_callers, get_function, list_users_members
 from fedsim.compression.none import NoCompression
 from fedsim.core import LocalTrainingConfig
 from fedsim.graphs.sampled import TopologyAmongPresent
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
-from fedsim.strategies.gossip import Gossip, list_mean_changes, read_option
+from fedsim.strategies.gossip import Gossip, list_mean_changes
 
 _USE_AVERAGE = "to change the merge, give `strategy.average` a function of (models, weights)"
 _USE_TOPOLOGY = "to change the graph, give `strategy.topology` a function of (round, present)"
