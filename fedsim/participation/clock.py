@@ -20,7 +20,7 @@ from fedsim.core.rng import Mask, derive_rng_key, draw_uniforms
 class RoundArrivals:
     """Which of a round's selected clients replied in time, and how long the round took in simulated time.
 
-    Each selected client is in exactly one of the three arrays, which are sorted.
+    Each selected client that has not dropped out is in exactly one of the three arrays, which are sorted.
 
     Attributes
     ----------

@@ -21,10 +21,14 @@ from fedsim.participation.training_limits import ProcessWithTrainingLimits
 
 
 class Departures:
-    """Tells who has left for good: by `leaves_at`, at the end of a trace, or with a spent privacy budget."""
+    """Tells who has left for good: by `leaves_at`, at the end of a trace, or with a spent privacy budget.
 
-    def __init__(self, process: ParticipationProcess) -> None:
-        self._last_rounds = find_last_rounds(process, tight=True)
+    With `rounds`, a trace that would repeat only after that round counts as one that ends. Only warnings may use this,
+    because no result may depend on the length of the run.
+    """
+
+    def __init__(self, process: ParticipationProcess, rounds: int | None = None) -> None:
+        self._last_rounds = find_last_rounds(process, tight=True, rounds=rounds)
         self._budgets = process if isinstance(process, ProcessWithTrainingLimits) else None
         self.are_possible = self._budgets is not None or bool(np.isfinite(self._last_rounds).any())
 
@@ -34,12 +38,12 @@ class Departures:
         return departed if self._budgets is None else departed | self._budgets.find_spent(round)
 
 
-def find_last_rounds(process: ParticipationProcess, *, tight: bool = False) -> Vector:
+def find_last_rounds(process: ParticipationProcess, *, tight: bool = False, rounds: int | None = None) -> Vector:
     """Return for each client a round after which it is certainly absent, or infinity if none is known.
 
     Without `tight`, a trace gets a spare round, on which the mail in gossip's checkpoints depends.
     """
-    find = partial(find_last_rounds, tight=tight)
+    find = partial(find_last_rounds, tight=tight, rounds=rounds)
     last: Vector = np.full(process.num_clients, np.inf)
     match process:
         case ClientGroupsProcess():
@@ -55,7 +59,7 @@ def find_last_rounds(process: ParticipationProcess, *, tight: bool = False) -> V
             last[np.unpackbits(np.bitwise_or.reduce(process.saved.matrix), count=len(last)) == 0] = 0
         case AvailabilityTraceProcess():
             last[:] = 0
-            last[process.clients] = np.inf if process.cycle else _find_ends_of_trace(process, tight)
+            last[process.clients] = _find_ends_of_trace(process, tight, rounds)
         case ClientSamplingProcess() | TimeVaryingParticipation() | SelectedAhead() | ProcessWithoutProbabilities():
             last = find(process.inner)
         case ProcessWithTrainingLimits() | ProcessWithoutHeldOutClients():
@@ -66,11 +70,20 @@ def find_last_rounds(process: ParticipationProcess, *, tight: bool = False) -> V
     return last
 
 
-def _find_ends_of_trace(trace: AvailabilityTraceProcess, tight: bool) -> Vector:
-    end_s = trace.end_s[trace.window_offsets[1:] - 1]
-    last: Vector = np.ceil((end_s - trace.offset_s) / trace.round_s) + 1
+def _find_ends_of_trace(trace: AvailabilityTraceProcess, tight: bool, rounds: int | None) -> Vector:
+    first_s = trace.compute_round_times(1)
+    end_s = trace.sessions.find_ends(trace.devices, np.full(len(first_s), np.inf))
+    last: Vector = np.ceil((end_s - first_s) / trace.round_s) + 1
     if tight:
         # The quotient can round either way, so the start times decide, as they do for a cohort.
         for _ in range(2):
-            last -= trace.offset_s + (last - 1) * trace.round_s >= end_s
-    return last
+            last -= first_s + (last - 1) * trace.round_s >= end_s
+    again_s = trace.begin_s + trace.lengths_s
+    if trace.cycle:
+        unshifted_s = trace.begin_s + np.fmod(trace.offset_s - trace.begin_s, trace.lengths_s)
+        reach_s = np.maximum(first_s, unshifted_s) + ((rounds or np.inf) - 1) * trace.round_s
+        last[reach_s >= again_s] = np.inf
+    else:
+        # A copy goes back to earlier days until the trace ends.
+        last = np.where(trace.shifts_s > 0, np.ceil((again_s - trace.offset_s) / trace.round_s) + 1, last)
+    return np.where(np.isfinite(end_s), last, 0)

@@ -22,6 +22,9 @@ from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.client_names import ClientIds
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.membership import get_file_scope
+from fedsim.participation.traces.log import DeviceLog
+from fedsim.participation.traces.rows import LogClock
+from fedsim.participation.traces.sessions import Sessions
 from fedsim.system.safe_pickle import decode_pickle_key, load_safe_pickle
 from fedsim.tabular.skipped_rows import warn_about_reading
 
@@ -69,6 +72,15 @@ def read_availability_windows(
         raise ScenarioError(f"{path}: no device is ever available; the trace needs at least one availability window")
     clients, starts, ends = zip(*rows, strict=True)
     return np.array(clients, np.int64), np.array(starts), np.array(ends), lengths
+
+
+def read_log(path: Path, world: EnvironmentInfo | None, ids: ClientIds | None) -> DeviceLog:
+    """Read `client_behave_trace` as a log."""
+    devices, start, end, periods = read_availability_windows(path, world, ids)
+    count, last_s = len(periods), float(periods.max())
+    names = tuple(map(str, range(count)))
+    sessions = Sessions.merge(count, devices, start, end)
+    return DeviceLog(path, names, np.zeros(count, np.int64), sessions, LogClock(), 0, last_s, last_s, periods_s=periods)
 
 
 def read_speeds(path: Path, world: EnvironmentInfo, batch_size: int, ids: ClientIds | None = None) -> list[Vector]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from hashlib import sha256
 
 import numpy as np
@@ -19,6 +20,7 @@ from fedsim.core.rng import Mask
 from fedsim.participation.clock import RoundArrivals, VirtualClock
 from fedsim.participation.message_account import MessageAccount
 from fedsim.participation.partial_work import PartialWork
+from fedsim.participation.traces.nesting import PlacedTrace, find_dropouts, list_dropout_traces
 
 
 @dataclass(frozen=True)
@@ -43,6 +45,7 @@ class RoundAttendance:
     available : the clients among which `participation.select` chose, or None without it.
     questions : what the selector asked the clients.
     steps : with partial work, the local steps for which each scheduled client has time.
+    dropped_out : the scheduled clients that went offline too early to reply, or None if no trace has `dropouts`.
     """
 
     round: int
@@ -51,11 +54,18 @@ class RoundAttendance:
     available: Ids | None = field(default=None, kw_only=True)
     questions: tuple[Question, ...] = field(default=(), kw_only=True)
     steps: Ids | None = field(default=None, kw_only=True)
+    dropped_out: Ids | None = field(default=None, kw_only=True)
 
     @property
     def participants(self) -> Ids:
         """The sorted IDs of the clients whose updates the server accepts. Late clients are not trained at all."""
-        return self.scheduled if self.arrivals is None else self.arrivals.accepted
+        if self.arrivals is not None:
+            return self.arrivals.accepted
+        return _remove(self.scheduled, self.dropped_out)
+
+
+def _remove(clients: Ids, removed: Ids | None) -> Ids:
+    return clients if removed is None else np.setdiff1d(clients, removed, assume_unique=True)
 
 
 @dataclass
@@ -104,12 +114,29 @@ class ParticipationSimulator:
                 steps = self.partial_work.fit_steps(self.clock, round, scheduled, *sizes)
                 self._last = attendance = replace(attendance, steps=steps)
             work = self.count_gradients(round, scheduled)
+            if self._dropout_traces:
+                needed_s = self.clock.compute_completion_seconds(round, scheduled, work, *sizes)
+                leaves = find_dropouts(self._dropout_traces, round, scheduled, needed_s)
+                attendance = replace(attendance, dropped_out=scheduled[leaves])
+                # The server waits for a client that has left as it does for a lost reply.
+                silent = leaves if silent is None else silent | leaves
             arrivals = self.clock.simulate_client_reply_times(round, scheduled, work, *sizes, silent)
+            if (gone := attendance.dropped_out) is not None:
+                arrivals = replace(
+                    arrivals, accepted=_remove(arrivals.accepted, gone), late=_remove(arrivals.late, gone)
+                )
             if questions:
                 arrivals = replace(arrivals, seconds=self._time_round(self.clock, round, arrivals, questions))
             attendance = replace(attendance, arrivals=arrivals)
+        elif self._dropout_traces:
+            leaves = find_dropouts(self._dropout_traces, round, scheduled, None)
+            attendance = replace(attendance, dropped_out=scheduled[leaves])
         self._last = attendance
         return attendance
+
+    @cached_property
+    def _dropout_traces(self) -> list[PlacedTrace]:
+        return list_dropout_traces(self.process)
 
     def limit_steps(self, round: int, clients: Ids) -> Ids | None:
         """Return the steps after which clients stop if they train in a round, or None without partial work."""

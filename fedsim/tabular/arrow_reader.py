@@ -33,6 +33,9 @@ class ArrowColumn(TextColumn):
     def __len__(self) -> int:
         return len(self._array)
 
+    def to_arrow(self) -> Any:
+        return self._array
+
     def take(self, rows: Sequence[int]) -> list[str]:
         if len(rows) < 100:  # `take` first joins all chunks.
             return [self._array[row].as_py() for row in rows]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -16,6 +17,12 @@ class TextColumn:
 
     def __init__(self, read: Callable[[], list[str]]) -> None:
         self.tolist = read
+
+    def to_arrow(self) -> Any:
+        """Return the cells as a chunked array of pyarrow."""
+        import pyarrow
+
+        return pyarrow.chunked_array([self.tolist()], pyarrow.string())
 
     def take(self, rows: Sequence[int]) -> list[str]:
         """Return the cells of some rows."""

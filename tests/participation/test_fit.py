@@ -66,6 +66,47 @@ def test_fits_recover_generating_parameters() -> None:
     assert abs(swing.config.probabilities - 0.8) < 4 * swing.errors["p"] < 0.03  # type: ignore[operator]
 
 
+UNEQUAL = (0.75, 0.125) * 15
+
+
+@pytest.mark.parametrize(
+    ("kind", "config", "other"),
+    [
+        ("markov", Markov(probabilities=UNEQUAL, activation=0.05), "sine"),
+        ("cyclic", Cyclic(probabilities=UNEQUAL, period=576), "markov"),
+        ("sine", Bernoulli(probabilities=UNEQUAL, modulate=Sine(period=24, amplitude=0.4)), "cyclic"),
+    ],
+)
+def test_a_fit_keeps_unequal_rates_and_only_the_wrong_kind_is_poor(kind, config, other):
+    available = generate_trace(config, 30, 1500)[7:]
+    fitted = fit_process_to_trace(kind, available)
+    assert np.reshape(fitted.config.probabilities, (-1, 2)).mean(axis=0) == pytest.approx(UNEQUAL[:2], rel=0.1)
+    assert fitted.misfits == ()
+    assert fit_process_to_trace(other, available).misfits
+
+
+def test_a_day_is_found_in_rare_visits_and_the_fit_is_called_poor():
+    rng = np.random.default_rng(0)
+    available = np.zeros((60 * 24, 20), bool)
+    for day, client in np.argwhere(rng.random((60, 20)) < 0.15):
+        available[24 * day + rng.integers(8, 13) :, client][:3] = True
+    fitted = fit_process_to_trace("cyclic", available)
+    assert fitted.config.period == 24
+    assert fitted.misfits
+
+
+@pytest.mark.parametrize("file", ["t.csv", "s.yaml"])
+def test_fit_counts_the_devices_and_the_time_of_the_log_alone(tmp_path, file):
+    rows = [f"{10**7 + k},{1.7e9 + 60 * t},{1.7e9 + 60 * t + 60}" for k in range(4) for t in range(k % 2, 40, 2)]
+    (tmp_path / "t.csv").write_text("\n".join(["client,start_s,end_s", *rows]))
+    (tmp_path / "s.yaml").write_text(
+        "{name: s, rounds: 1, data: {dataset: digits, clients: 4}, model: {name: linear},"
+        " participation: {kind: trace, file: t.csv, round_s: 60, assign: random, select: {size: 1}}}"
+    )
+    said = CliRunner().invoke(app, ["fit", str(tmp_path / file), "--kind", "markov"], catch_exceptions=False).output
+    assert "40 rounds of 60 s, 4 clients, 50 % present" in said
+
+
 def test_default_round_length_is_gcd_of_trace_times(tmp_path: Path) -> None:
     available = generate_trace(Markov(probabilities=0.5, activation=0.3), 8, 30)
     available[-1] = True

@@ -51,8 +51,8 @@ def test_ages_are_the_rounds_since_the_last_participation(summary: ScheduleSumma
 
 def test_streak_lengths_are_computed_from_transitions(summary: ScheduleSummary) -> None:
     assert (summary.num_stays, summary.num_departures, summary.num_returns) == (2, 3, 3)
-    assert summary.mean_participation_streak_rounds == 5 / 3
-    assert summary.mean_absence_streak_rounds == 11 / 3
+    assert summary.mean_participation_streak_rounds == 6 / 4
+    assert summary.mean_absence_streak_rounds == 14 / 6
 
 
 def test_small_heat_map_equals_participation_matrix(summary: ScheduleSummary) -> None:
@@ -110,8 +110,9 @@ def test_streak_lengths_match_markov_chain() -> None:
     result = summarize_participation_process(
         Markov(probabilities=0.4, activation=0.2).process(EnvironmentInfo(1, 3000)), 300
     )
-    assert result.mean_participation_streak_rounds == pytest.approx(1 / 0.3, rel=0.01)
-    assert result.mean_absence_streak_rounds == pytest.approx(1 / 0.2, rel=0.01)
+    # A streak ends by a transition, or with the last of the 300 rounds.
+    assert result.mean_participation_streak_rounds == pytest.approx(300 / (1 + 299 * 0.3), rel=0.01)
+    assert result.mean_absence_streak_rounds == pytest.approx(300 / (1 + 299 * 0.2), rel=0.01)
 
 
 def test_label_correlations_match_hand_calculation() -> None:

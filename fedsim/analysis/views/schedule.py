@@ -19,6 +19,8 @@ from fedsim.participation.schedules.statistics import (
     correlate_labels_with_participation,
 )
 from fedsim.participation.trace_fitting import AvailabilityMatrix
+from fedsim.participation.traces.options import UNIT_S
+from fedsim.participation.traces.statistics import LogSummary, choose_unit
 
 MAX_BINS, MAX_LABELS, MAX_POINTS = 60, 20, 400
 MAX_TIMELINE_CLIENTS = 40
@@ -62,6 +64,31 @@ def chart_arrivals(
             "Groups", "", [*groups], {"clients": sizes / sizes.sum(), "updates": updates}
         )
     return charts | {"schedule": _plot_jobs(stats)}
+
+
+def chart_log(summary: LogSummary) -> dict[str, Picture]:
+    """Return the devices online over a whole log, and the lengths of its sessions and absences."""
+    unit = choose_unit(summary.edges_s[-1])
+    top = 1.25 * float(summary.online.max())
+    middles = (summary.edges_s[1:] + summary.edges_s[:-1]) / 2 / UNIT_S[unit]
+    marks: list[Mark] = [Line(middles, summary.online, "online", 0)]
+    if summary.used_s:
+        first, last = np.array(summary.used_s).T / UNIT_S[unit]
+        marks.append(Boxes(first, last - first, 0.85 * top, 0.04 * top, "part used", 1))
+    x = AxisOptions(f"time since the start of the log ({unit})")
+    charts: dict[str, Picture] = {"online": Plot("Devices online", x, AxisOptions("devices", (0, top)), marks)}
+    shares = np.linspace(0, 1, MAX_POINTS)
+    lines: list[Mark] = [
+        Line(np.quantile(seconds, shares, method="inverted_cdf") / 60, shares, label, style)
+        for style, (label, seconds) in enumerate(
+            {"sessions": summary.sessions_s, "absences": summary.absences_s}.items()
+        )
+        if len(seconds)
+    ]
+    if lines:
+        x = AxisOptions("length (minutes)", is_log=True)
+        charts["sessions"] = Plot("Sessions and absences", x, AxisOptions("share that is no longer"), lines)
+    return charts
 
 
 def chart_fit(samples: Mapping[str, AvailabilityMatrix]) -> Iterator[Picture]:

@@ -14,7 +14,7 @@ from fedsim.cli.scenario.attack_odds import build_scenario_process, show_attack_
 
 if TYPE_CHECKING:
     from fedsim.analysis.views.chart import Picture
-    from fedsim.core.contracts import Ids, Vector
+    from fedsim.core.contracts import Ids, ParticipationProcess, Vector
     from fedsim.participation.buffered.arrival_schedule import ServerStep
     from fedsim.participation.schedules.statistics import Counts, ScheduleSummary
     from fedsim.scenario import Scenario
@@ -28,17 +28,18 @@ def participation(
         str,
         typer.Argument(help="A scenario, a schedule file, a deployment's folder, or `fit` to fit a trace."),
     ],
-    trace: Annotated[str | None, typer.Argument(help="With `fit`: a CSV trace or a schedule file.")] = None,
+    trace: Annotated[str | None, typer.Argument(help="With `fit`: a log, its scenario, or a schedule file.")] = None,
     rounds: RoundsOption = None,
     out: Annotated[
         Path | None, typer.Option(help="Folder for the plots; default runs/NAME-participation. With `fit`: a PNG file.")
     ] = None,
     set: SetOption = None,
     kind: Annotated[str | None, typer.Option(help="With `fit`: markov, cyclic or sine.")] = None,
-    round_s: Annotated[float | None, typer.Option(help="With `fit`: seconds per round in a CSV trace.")] = None,
+    round_s: Annotated[float | None, typer.Option(help="With `fit`: seconds per round in a log.")] = None,
 ) -> None:
     """Show client availability without training: print a table, and write plots and participation.json.
 
+    With a trace, show the log's span, the part used, and its sessions and absences.
     With a buffered server, show its schedule, the distribution of staleness and each client's effective weight.
     With an `attack`, show the chance that attackers outnumber the rule's `f` in some cohort.
 
@@ -53,11 +54,14 @@ def participation(
     from fedsim.data.client_naming import get_client_names
     from fedsim.participation.named_groups import find_members
     from fedsim.participation.schedules.statistics import summarize_participation_process
+    from fedsim.participation.traces.nesting import list_dropout_traces
     from fedsim.scenario import load, slugify
     from fedsim.scenario.lost_values import warn_of_merged_values
 
     if scenario == "fit":
-        _fit_participation_model_to_trace(trace, kind, round_s, rounds, out, set)
+        from fedsim.cli.scenario.participation_fit import show_fit
+
+        show_fit(trace, kind, round_s, rounds, out, set or [])
         return
     only_for_fit = {"TRACE": trace, "--kind": kind, "--round-s": round_s}
     for name, value in only_for_fit.items():
@@ -88,11 +92,13 @@ def participation(
     labels = data.label_counts(sample)
     rates = (summary.participation_rates if summary.probabilities is None else summary.probabilities)[sample]
     title = f"{loaded.name}: {_describe_participation_process(loaded.effective_participation)}"
+    title += ", before dropouts" if list_dropout_traces(process) else ""
     numbers, charts = _show_schedule(f"{title},", summary, labels, rates)
     if hasattr(process, "estimation_process") and summary.probabilities is not None:
         numbers["frequencies"] = summary.probabilities.tolist()
     numbers |= show_attack_odds(loaded, environment, summary.rounds)
-    _write_files(folder, title, numbers, charts)
+    logs, log_charts = _show_logs(process, summary.rounds)
+    _write_files(folder, title, numbers | logs, log_charts | charts)
 
 
 def _show_recorded_schedule(path: Path, rounds: int | None, out: Path | None) -> None:
@@ -147,7 +153,9 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
         buffers = [step.cohort.clients for step in iterate_steps()]
         numbers |= show_attack_odds(scenario, experiment.environment_info, steps, buffers)
     charts = chart_arrivals(counts, population.weights, effective, numbers.get("groups", {}))
-    _write_files(folder, title, numbers, charts, columns=len(charts) - 1)
+    assert scenario.buffered_server is not None
+    logs, log_charts = _show_logs(experiment.process, int(numbers["virtual_s"] // scenario.buffered_server.round_s) + 1)
+    _write_files(folder, title, numbers | logs, log_charts | charts, columns=len(charts) - 1)
 
 
 def _write_files(
@@ -181,53 +189,23 @@ def _describe_participation_process(config: Any) -> str:
     return ", ".join(filter(None, parts))
 
 
-def _fit_participation_model_to_trace(
-    trace: str | None,
-    kind: str | None,
-    round_s: float | None,
-    rounds: int | None,
-    out: Path | None,
-    set: list[str] | None,
-) -> None:
-    """Fit a participation process to a recording of client availability, for `fedsim participation fit`.
+def _show_logs(process: ParticipationProcess, rounds: int) -> tuple[dict[str, Any], dict[str, Picture]]:
+    """Print the statistics of each trace in a process, and return them with their charts."""
+    from fedsim.analysis.views.schedule import chart_log
+    from fedsim.participation.traces.nesting import find_traces
+    from fedsim.participation.traces.statistics import summarize_log, tabulate_log
 
-    Prints the `participation:` section for a scenario and the errors of the fit, and plots the trace and the fit.
-    """
-    from fedsim.analysis.render.figures import render_panels_png
-    from fedsim.analysis.views.schedule import chart_fit
-    from fedsim.core import EnvironmentInfo, ScenarioError
-    from fedsim.participation.trace_fitting import (
-        FIT_FUNCTIONS,
-        fit_process_to_trace,
-        read_trace_availability,
-        sample_availability,
-    )
-    from fedsim.system.files import atomic_write
-    from fedsim.system.terminal import escape_control_characters
-
-    if trace is None:
-        raise ScenarioError("fit: the trace file is missing; use `fedsim participation fit TRACE --kind markov`")
-    if kind is None:
-        raise ScenarioError(f"--kind: is required with `fit`; choose from {', '.join(FIT_FUNCTIONS)}")
-    if set:
-        raise ScenarioError("--set: cannot be used with `fedsim participation fit`, which reads no scenario")
-    if round_s is not None and not 0 < round_s < float("inf"):
-        raise ScenarioError(f"--round-s: must be positive, got {round_s:g}")
-    if out is not None and (out.suffix.lower() != ".png" or out.is_dir()):
-        raise ScenarioError(f"--out: the file name must end in .png, got {out}")
-    available, description = read_trace_availability(Path(trace), round_s)
-    available = available[:rounds]
-    fitted = fit_process_to_trace(kind, available)
-    clients = f"{available.shape[1]:,} clients, {100 * available.mean():.3g} % present"
-    typer.echo(f"# {escape_control_characters(trace)}: {description}, {clients}")
-    for name, error in fitted.errors.items():
-        typer.echo(f"# {name}: {'' if name.startswith('share') else '+- '}{error:.3g}")
-    typer.echo(f"participation: {fitted.yaml}")
-    if out is not None:
-        sample = sample_availability(fitted.config.process(EnvironmentInfo(0, available.shape[1])), len(available))
-        charts = [*chart_fit({"trace": available, "fit": sample})]
-        atomic_write(out, render_panels_png(f"{Path(trace).name} and {fitted.yaml}", charts, columns=2))
-        typer.echo(f"# picture: {out}")
+    logs: list[dict[str, Any]] = []
+    charts: dict[str, Picture] = {}
+    for one in find_traces(process):
+        summary = summarize_log(one.trace, rounds)
+        # Groups may share a trace.
+        if summary.numbers not in logs:
+            suffix = f"-{len(logs) + 1}" if logs else ""
+            charts |= {name + suffix: chart for name, chart in chart_log(summary).items()}
+            logs.append(summary.numbers)
+            print_table(f"\nlog {summary.numbers['file']}", ("", ""), tabulate_log(summary.numbers), prose=1)
+    return {"logs": logs} if logs else {}, charts
 
 
 def _pick_evenly_spaced_clients(num_clients: int) -> Ids:

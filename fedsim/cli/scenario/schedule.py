@@ -30,6 +30,7 @@ def schedule(
     from fedsim.core import EnvironmentInfo
     from fedsim.data.client_naming import get_client_names
     from fedsim.participation.schedules.file import write_schedule
+    from fedsim.participation.traces.nesting import list_dropout_traces
     from fedsim.scenario import load
     from fedsim.scenario.lost_values import warn_of_merged_values
 
@@ -51,3 +52,7 @@ def schedule(
     process = build_scenario_process(loaded, environment)
     digest = write_schedule(out, process, count)
     typer.echo(f"{out}: {count:,} rounds x {process.num_clients:,} clients, hash {digest}")
+    if list_dropout_traces(process):
+        typer.echo(
+            "participation.dropouts: warning: the file lists the selected clients, also those that leave", err=True
+        )

@@ -140,6 +140,14 @@ def resolve_path(path: str | os.PathLike[str], folder: str | os.PathLike[str] = 
     return Path(resolve_local_path(Path(folder, os.path.expanduser(text))))
 
 
+def get_cache_folder() -> Path:
+    """Return the folder of downloaded datasets: `FEDSIM_DATA`, or `fedsim` in the user's cache folder."""
+    configured = os.environ.get("FEDSIM_DATA")
+    if configured:
+        return Path(configured).expanduser()
+    return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "fedsim"
+
+
 def get_input_path_marker(annotation: Any) -> InputPathMarker | None:
     """Return the `InputPathMarker` of a config field's type if the field holds an input file's path, else None.
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedsim.core import ScenarioError
+from fedsim.core.config.input_files import get_cache_folder as get_cache_folder
 from fedsim.core.config.input_files import resolve_local_path
 from fedsim.data.sources.archives import compute_checksum, extract_files
 from fedsim.data.sources.downloads import DatasetFileDownload
@@ -267,14 +268,6 @@ class Source:
         is_here = is_downloaded
         licence: str = field(init=False)
         get = download_to_cache
-
-
-def get_cache_folder() -> Path:
-    """Return the folder of downloaded datasets: `FEDSIM_DATA`, or `fedsim` in the user's cache folder."""
-    configured = os.environ.get("FEDSIM_DATA")
-    if configured:
-        return Path(configured).expanduser()
-    return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "fedsim"
 
 
 def _unpack_publisher_files(downloads: Sequence[DatasetFileDownload], files: Sequence[Path], into: Path) -> None:

@@ -9,6 +9,7 @@ import numpy as np
 
 from fedsim.engine.gossip.loop import GossipLoop
 from fedsim.engine.round.feature import RoundFeature, RoundRecord
+from fedsim.participation.departures import Departures
 from fedsim.strategies.peers.isolation import describe_isolation
 from fedsim.strategies.peers.mean_model import describe_inactive
 from fedsim.strategies.peers.shares import describe_favoring_graph
@@ -48,5 +49,10 @@ class MixingWarnings(RoundFeature):
         mean = progress.isolated_sum / max(1, progress.training_rounds)
         if text := describe_isolation(loop.strategy.rule, mean):
             log.warning("strategy.topology: warning: %s", text)
-        if text := describe_inactive(loop.strategy.rule, loop.find_active(), loop.experiment.population.weights):
+        active, weights = loop.find_active(), loop.experiment.population.weights
+        if text := describe_inactive(loop.strategy.rule, active, weights):
             log.warning("strategy.mean_of: warning: %s", text)
+        elif active is not None:
+            is_gone = Departures(loop.experiment.process, progress.round).find_departed(progress.round)
+            if text := describe_inactive(loop.strategy.rule, active & ~is_gone, weights):
+                log.warning("strategy.mean_of: warning: %s; a trace then needs `cycle: false`", text)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from fedsim.engine.round.feature import RoundFeature, RoundRecord
 from fedsim.scenario import Scenario
+from fedsim.scenario.checks.features import has_dropouts
 from fedsim.scenario.checks.idle_settings import list_trace_clocks
 
 log = logging.getLogger("fedsim")
@@ -26,6 +27,7 @@ class ClockDrift(RoundFeature):
 
     traces: dict[str, float] = field(default_factory=dict)
     """The values of `round_s` that have caused no warning yet, by key."""
+    has_dropouts: bool = False
     _now_s: float | None = None
     _busy_s: float = 0.0
     _rounds: int = 0
@@ -35,7 +37,8 @@ class ClockDrift(RoundFeature):
         """Watch a scenario's traces. A buffered server has one clock, which validation checks."""
         if scenario.effective_devices is None or scenario.buffered_server is not None:
             return cls()
-        return cls({".".join(path): round_s for path, round_s in list_trace_clocks(scenario)})
+        clocks = {".".join(path): round_s for path, round_s in list_trace_clocks(scenario)}
+        return cls(clocks, has_dropouts(scenario.effective_participation))
 
     def after_step(self, record: RoundRecord) -> None:
         virtual_s = record.values.get("virtual_s")
@@ -60,7 +63,8 @@ class ClockDrift(RoundFeature):
             del self.traces[key]
             fact = f"a round takes {mean_s:.3g} simulated seconds under `devices`, but {round_s:g} s of the trace"
             if mean_s > round_s:
-                effect = "clients deliver updates after they have left; raise round_s, or set devices.deadline_s"
+                harm = "the rounds overlap" if self.has_dropouts else "clients deliver updates after they have left"
+                effect = f"{harm}; raise round_s, or set devices.deadline_s"
             else:
                 effect = "virtual_s leaves out the wait between rounds; lower round_s if the server does not wait"
             log.warning("%s: warning: %s, so %s", key, fact, effect)

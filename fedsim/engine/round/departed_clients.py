@@ -16,7 +16,8 @@ class WarnOfDepartedClients(RoundFeature):
 
     def __init__(self, loop: ServerLoop) -> None:
         self.loop = loop
-        self._departures = Departures(loop.experiment.process)
+        scenario = loop.experiment.scenario
+        self._departures = Departures(loop.experiment.process, None if scenario.buffered_server else scenario.rounds)
         self._is_watching = self._departures.are_possible
 
     def after_step(self, record: RoundRecord) -> None:

@@ -22,6 +22,7 @@ from fedsim.engine.round.selection import RunSelection
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.round.step_warnings import StepWarnings
 from fedsim.engine.round.unchanged_model import PauseReporter
+from fedsim.engine.round.unused_clients import WarnOfUnusedClients
 from fedsim.metrics.metric import Metric
 
 
@@ -50,6 +51,7 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
     if experiment.membership is not None:
         yield ReportGroups(loop)
     yield PauseReporter(loop)
+    yield WarnOfUnusedClients(loop)
     yield ClockDrift.create(scenario)
     if experiment.privacy_ledger is not None:
         yield PrivacyAccount(loop, experiment.privacy_ledger)

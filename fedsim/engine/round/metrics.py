@@ -44,6 +44,8 @@ def compute_participation_metrics(
     }
     if attendance.available is not None:
         values["num_available"] = float(len(attendance.available))
+    if attendance.dropped_out is not None:
+        values["num_dropped_out"] = float(len(attendance.dropped_out))
     if attendance.arrivals is not None:
         values["num_late"] = float(len(attendance.arrivals.late))
         values["num_surplus"] = float(len(attendance.arrivals.surplus))

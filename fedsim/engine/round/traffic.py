@@ -1,7 +1,7 @@
 """Count the bytes of a round: decide who received and who sent a message, and add up the sizes from the account.
 
 A reply counts if the client sent it, also if it was lost, late, surplus, too stale or not finite. A client that crashed
-sent nothing.
+or dropped out sent nothing.
 """
 
 from __future__ import annotations
@@ -58,7 +58,8 @@ def _find_receivers_and_senders(attendance: RoundAttendance, outcome: RoundResul
     crashed = [failure.client for failure in failures if failure.kind not in FAILURES_AFTER_SENDING]
     discarded = np.setdiff1d(attendance.scheduled, attendance.participants, assume_unique=True)
     senders = np.unique(np.concatenate([accepted, discarded, np.array(unusable, np.int64)]))
-    return np.union1d(senders, np.array(crashed, np.int64)), senders
+    receivers = np.union1d(senders, np.array(crashed, np.int64))
+    return receivers, senders if attendance.dropped_out is None else np.setdiff1d(senders, attendance.dropped_out)
 
 
 def _count_job_uploads(account: MessageAccount, step: ServerStep, outcome: RoundResult, messages: RoundMessages) -> Ids:

@@ -15,6 +15,7 @@ from fedsim.engine.experiment import Experiment
 from fedsim.metrics import RunStarted
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
+from fedsim.participation.traces.nesting import compute_time_online
 from fedsim.run_folder.formats.branch import BranchPoint
 from fedsim.run_folder.formats.population import write_population
 from fedsim.scenario import Scenario, explain_missing_participants
@@ -70,11 +71,14 @@ def describe_population(experiment: Experiment, folder: Path) -> None:
     probabilities = population.probabilities
     if probabilities is not None and population.held_out is not None:
         probabilities = probabilities * ~population.held_out
+    online = compute_time_online(experiment.process)
+    if online is None and availability is not None:
+        online = availability.probabilities
     numbers = {
         "examples": population.num_examples,
         "group": None if membership is None else membership.labels,
         "probability": probabilities,
-        "availability": None if availability is None else availability.probabilities,
+        "availability": online,
         "held_out": population.held_out,
         "attacker": None if population.attackers is None else population.attackers.mask,
     }
@@ -110,7 +114,12 @@ def summarize_timing(seconds: Mapping[str, Iterable[float]], startup_s: float) -
     }
 
 
-_ABSENCES = {"num_late": "missed the deadline", "num_crashed": "failed", "num_lost": "lost their message in transit"}
+_ABSENCES = {
+    "num_late": "missed the deadline",
+    "num_dropped_out": "dropped out",
+    "num_crashed": "failed",
+    "num_lost": "lost their message in transit",
+}
 
 
 def explain_run_without_participants(rows: Path, scenario: Scenario, num_clients: int) -> str | None:

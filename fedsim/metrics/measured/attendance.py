@@ -41,5 +41,13 @@ METRICS = (
         when=CLOCK,
         title="surplus clients",
     ),
+    Metric(
+        "num_dropped_out",
+        "clients",
+        "number of selected clients that went offline before they could reply",
+        when=("dropouts",),
+        title="dropouts",
+        shown_in=CHART,
+    ),
     Metric("num_lost", "clients", "number of selected clients whose reply was lost in transit", title="lost replies"),
 )

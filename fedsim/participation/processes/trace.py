@@ -1,213 +1,240 @@
-"""Client availability from a recorded trace of time windows."""
+"""Client availability from the log of a real fleet."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field, fields
+from pathlib import Path
 from typing import Annotated, Literal
 
 import numpy as np
-from annotated_types import Ge, Gt
+from annotated_types import Ge, Gt, Len, MinLen
 
-from fedsim.core import EnvironmentInfo, ScenarioError
-from fedsim.core.client_names import UNKNOWN, ClientIds
-from fedsim.core.config.input_files import InputPath, resolve_path
+from fedsim.core import EnvironmentInfo, Problem, ScenarioError
+from fedsim.core.client_names import ClientIds
+from fedsim.core.config.input_files import InputPath, get_cache_folder, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.contracts import Ids, Vector
+from fedsim.core.rng import create_generator
 from fedsim.participation import fedscale
 from fedsim.participation.config import Participation
-from fedsim.participation.membership import NamedGroupEnvironment, get_file_scope
-from fedsim.participation.numeric_table import read_client_table
+from fedsim.participation.membership import GroupEnvironment
+from fedsim.participation.traces.assignment import deal_devices, match_devices
+from fedsim.participation.traces.log import DeviceLog, read_log
+from fedsim.participation.traces.options import LogColumns, LogFormat, State, TimeUnit
+from fedsim.participation.traces.replay import AvailabilityTraceProcess as AvailabilityTraceProcess
+from fedsim.participation.traces.sessions import merge_availability_windows as merge_availability_windows
 from fedsim.tabular.numbers import DecimalMark
+from fedsim.tabular.skipped_rows import warn_about_reading
 
-
-@dataclass(frozen=True, eq=False)
-class AvailabilityTraceProcess:
-    """Replays a recorded trace of the time windows in which each client is available.
-
-    A client takes part in a round if the round starts inside one of the client's windows. Round 1 starts at `offset_s`
-    seconds, and each round lasts `round_s` seconds. The trace can be repeated when it ends.
-    """
-
-    # A window is [start, end). If `cycle` is set, the trace restarts at the time `begin_s` after `length_s` seconds.
-    # `length_s` is one number, or one per client.
-    #
-    # The windows of all clients are stored together. Those of client `clients[k]` have the indices window_offsets[k] to
-    # window_offsets[k + 1] - 1, and are sorted and disjoint.
-
-    num_clients: int
-    round_s: float
-    offset_s: float
-    begin_s: float
-    length_s: float | Vector
-    cycle: bool
-    clients: Ids
-    window_offsets: Ids
-    start_s: Vector
-    end_s: Vector
-    probabilities: None = None
-
-    def cohort(self, round: int) -> Ids:
-        """Return the IDs of the clients that are available at the start of a round, by a vectorized binary search."""
-        now = self.compute_round_times(np.full(len(self.clients), round))
-        low, high = self.window_offsets[:-1].copy(), self.window_offsets[1:].copy()
-        while (low < high).any():  # `low` ends at the first window that starts after now.
-            middle = (low + high) // 2
-            # A finished search may point past the last window. The mask keeps it unchanged.
-            started = (low < high) & (self.start_s[np.minimum(middle, len(self.start_s) - 1)] <= now)
-            low, high = np.where(started, middle + 1, low), np.where(started | (low >= high), high, middle)
-        inside = (low > self.window_offsets[:-1]) & (now < self.end_s[np.maximum(low - 1, 0)])
-        return self.clients[inside]
-
-    def compute_round_times(self, rounds: Ids) -> Vector:
-        """Return the time in the availability trace, in seconds, at which each of the given rounds starts."""
-        now = self.offset_s + (rounds - 1).astype(np.float64) * self.round_s
-        return self.begin_s + np.fmod(now - self.begin_s, self.length_s) if self.cycle else now
+_TABLE_KEYS = ("columns", "online", "initially", "timeout_s", "time_unit", "time_format", "between")
+_LOG_KEYS = (*_TABLE_KEYS, "dataset", "assign", "dropouts")
+"""A table of client, start_s and end_s is *plain* without these keys. Its clock then starts at 0."""
+_MAX_CHECKED_ROUNDS = 1_000_000
+"""Runs with more rounds than this skip the check that at least one client is ever available."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Trace(Participation):
-    """Client availability from a recorded trace, such as FedScale's device traces.
+    """Client availability from the log of a real fleet.
 
-    The file is a table with the columns client, start_s and end_s. Each row is a time window [start_s, end_s) in which
-    a client is available. Rows may be in any order, and a client's windows are merged if they touch or overlap. A
-    client without a window is never available.
-
-    A round uses the clients that are available when it starts. Round 1 starts at `offset_s` seconds, and each round
-    lasts `round_s` seconds.
+    The log is a table of sessions, of changes of state, or of heartbeats, with its rows in any order. A round uses the
+    clients that are online when it starts. Round 1 starts `offset_s` seconds into the log, and each round lasts
+    `round_s` seconds.
 
     The file can also be FedScale's `client_behave_trace`. Client i is then its i-th device, unless the data's client
     names are among its keys. Each device's windows repeat, with the period given in its `finish_time` field.
     """
 
     kind: Literal["trace"] = "trace"
-    file: InputPath
-    """The availability trace: a table (CSV, Excel or JSON Lines) or FedScale's trace file. The path is relative to the
-    scenario file."""
+    file: InputPath | None = None
+    """The log: a table (CSV, Excel or JSON) or FedScale's trace file. The path is relative to the scenario file. See
+    [the guide](how-to/fleet-logs.md)."""
     round_s: Annotated[float, Gt(0)]
     """The number of seconds in the trace from the start of one round to the start of the next."""
-    offset_s: Annotated[float, Ge(0)] = 0.0
-    """The time in the trace, in seconds, at which round 1 starts."""
+    offset_s: Annotated[float, Ge(0)] | Literal["random"] = 0.0
+    """The seconds from the start of the log, or of `between`, to round 1. With `random`, each seed starts at another
+    time. A [plain table](reference/traces.md#plain-tables) counts from its time 0."""
     cycle: bool = True
-    """Whether to repeat the trace when it ends. With `false`, no client is available afterward. The trace normally
-    restarts at time 0. It restarts at its own beginning if `offset_s` skips more time than the trace lasts, as with
-    Unix timestamps."""
+    """Whether to repeat the trace when it ends. With `false`, no client is available afterward."""
     length_s: Annotated[float, Gt(0)] | None = None
-    """The number of seconds after which the trace repeats. By default, it repeats after its last availability
-    window."""
+    """The number of seconds after which the trace repeats. By default, it repeats as soon as it ends."""
     decimal: DecimalMark | None = field(default=None, metadata=ADDED_LATER)
     """The decimal separator in `file`. It is needed only if numbers such as 1,234 are ambiguous."""
     client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
     """Whether `file` gives the data's client names, or positions from 0. By default, names are tried first."""
+    dataset: Literal["phones"] | None = field(default=None, metadata=ADDED_LATER)
+    """A log from `fedsim data get`, in place of `file`."""
+    columns: LogColumns | None = field(default=None, metadata=ADDED_LATER)
+    """The log's columns. Usual names, such as `device`, `start` and `end`, need no key."""
+    online: Annotated[tuple[State, ...], MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
+    """The states that mean online. All others then mean offline. The usual words, 1 and 0 need no key."""
+    initially: Literal["offline", "online"] | None = field(default=None, metadata=ADDED_LATER)
+    """The state of a device before its first row, or without any row. By default, it is offline."""
+    timeout_s: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    """The seconds for which a device is online after a heartbeat."""
+    time_unit: TimeUnit | None = field(default=None, metadata=ADDED_LATER)
+    """The unit of times that are numbers. By default, they are seconds."""
+    time_format: str | None = field(default=None, metadata=ADDED_LATER)
+    """The format of dates, such as `"%d/%m/%Y %H:%M"`. It is needed only if they can be read in two ways."""
+    between: Annotated[tuple[float | str, ...], Len(2, 2)] | None = field(default=None, metadata=ADDED_LATER)
+    """The stretch [FROM, TO] of the log to keep, in the file's unit or as ISO dates."""
+    assign: Literal["names", "random"] | None = field(default=None, metadata=ADDED_LATER)
+    """By default, a device drives the client of its name. With `random`, each seed deals the devices to the clients."""
+    dropouts: bool = field(default=False, metadata=ADDED_LATER)
+    """Whether a selected client replies only if it stays online for its simulated time under `devices`, or else for
+    the whole round."""
+
+    def __repr__(self) -> str:
+        # `fedsim flower-app` hashes this text, so keys that are not set must not change it.
+        values = {one.name: getattr(self, one.name) for one in fields(self) if one.repr}
+        shown = (f"{key}={value!r}" for key, value in values.items() if value or key not in _LOG_KEYS)
+        return f"{type(self).__qualname__}({', '.join(shown)})"
+
+    def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
+        """Return the file of `dataset`, so that a cluster's machines receive it."""
+        return {} if self.dataset is None else {"dataset": {"log": _locate(self, folder)}}
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> AvailabilityTraceProcess:
-        """Read the availability trace and build its process. Raise ScenarioError with the line of each invalid row."""
-        path = resolve_path(self.file, world.folder)
-        if fedscale.is_pickled(path):
-            owners, start, end, lengths = fedscale.read_availability_windows(path, world, self.client_ids)
-            ids = np.unique(owners)
-            return self._build_process(
-                world, 0.0, lengths[ids] if self.length_s is None else self.length_s, owners, start, end
-            )
-        scope, _ = get_file_scope(world)
-        table = read_client_table(path, ("start_s", "end_s"), scope, self.client_ids, self.decimal)
-        clients, start, end = table.columns["client"], table.columns["start_s"], table.columns["end_s"]
-        skipped = min(self.offset_s, float(start.min()))
-        begin = skipped if skipped > end.max() - skipped else 0.0
-        length = float(end.max()) - begin if self.length_s is None else self.length_s
-        problems = [
-            *table.build_invalid_row_errors(
-                start < 0, "start_s", lambda row: f"must be at least 0, got {start[row]:g}"
-            ),
-            *table.build_invalid_row_errors(
-                end <= start, "end_s", lambda row: f"must come after start_s ({start[row]:g}), got {end[row]:g}"
-            ),
-        ]
-        if self.cycle:
-            problems += table.build_invalid_row_errors(
-                end - begin > length,
-                "end_s",
-                lambda row: f"must not exceed length_s ({length:g}), got {end[row] - begin:g}",
-            )
-        table.raise_if_rows_invalid(problems)
-        owners = clients.astype(np.int64)
-        if isinstance(world, NamedGroupEnvironment):
-            owners = world.renumber(owners)
-        own = owners != UNKNOWN
-        if not own.any():
-            raise ScenarioError(f"{path}: lists none of the group's clients; name or number them as in the whole run")
-        return self._build_process(world, begin, length, owners[own], start[own], end[own])
+        """Read the log and build its process. Raise ScenarioError with the line of each invalid row."""
+        for key, message in Trace.find_problems(self):
+            raise ScenarioError(f"participation.{key}: {message}")
+        log = open_log(self, world.folder, None if self.assign == "random" else world)
+        begin_s, end_s = _choose_stretch(self, log)
+        sessions = log.sessions
+        clients = devices = np.arange(world.num_clients)
+        if self.assign != "random" and log.periods_s is None:
+            starts_online = self.initially == "online"
+            sessions, clients, devices = match_devices(log, world, self.client_ids, starts_online=starts_online)
+        length_s = self.length_s or (end_s - begin_s if log.periods_s is None else log.periods_s)
+        lengths_s = np.full(sessions.num_devices, length_s, np.float64)
+        shifts_s = np.zeros(len(clients))
+        if self.assign == "random":
+            devices, shifts_s = deal_devices(lengths_s, world)
+        return AvailabilityTraceProcess(
+            num_clients=world.num_clients,
+            log=log,
+            sessions=sessions.cut(begin_s, end_s) if self.between or self.initially else sessions,
+            clients=clients,
+            devices=devices,
+            shifts_s=shifts_s,
+            round_s=self.round_s,
+            offset_s=_choose_start(self, log, world, begin_s, float(lengths_s.max())),
+            begin_s=begin_s,
+            end_s=end_s,
+            lengths_s=lengths_s[devices],
+            cycle=self.cycle,
+            dropouts=self.dropouts,
+        )
 
-    def _build_process(
-        self, world: EnvironmentInfo, begin: float, length: float | Vector, owners: Ids, start: Vector, end: Vector
-    ) -> AvailabilityTraceProcess:
-        owners, start, end = merge_availability_windows(owners, start, end)
-        ids, first = np.unique(owners, return_index=True)
-        bounds = np.append(first, len(owners)).astype(np.int64)
-        clock = self.round_s, self.offset_s, begin, length, self.cycle
-        return AvailabilityTraceProcess(world.num_clients, *clock, ids, bounds, start, end)
+    def find_problems(self) -> Iterator[tuple[str, str]]:
+        if (self.file is None) == (self.dataset is None):
+            yield "file", "give either the path of a log, or `dataset: phones`"
+        if self.offset_s == "random" and not self.cycle:
+            yield "cycle", "`offset_s: random` needs a trace that repeats; remove `cycle: false`"
+        if self.assign == "random" and self.client_ids is not None:
+            yield "client_ids", "`assign: random` ignores the devices' names; remove one of the two keys"
+        columns = asdict(self.columns or LogColumns())
+        given = {role: column for role, column in columns.items() if column not in (None, "")}
+        positions = {role for role, column in given.items() if isinstance(column, int)}
+        if "time" in given and given.keys() & {"start", "end"}:
+            yield "columns", "give either `time`, or `start` and `end`"
+        elif len(set(given.values())) < len(given):
+            yield "columns", "two roles have the same column; give each its own"
+        elif positions and positions != given.keys():
+            yield "columns", "give only names, or only positions if the file has no header"
+        elif positions and positions - {"state"} not in ({"client", "time"}, {"client", "start", "end"}):
+            yield "columns", "a file without a header needs the positions of `client`, and `time` or `start` and `end`"
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for each error in the availability trace file."""
+        """Yield (key, error message) for each error in the log."""
         try:
-            self.build_unmodified_process(world)
+            if not any(Trace.find_problems(self)):
+                self.build_unmodified_process(world)
         except ScenarioError as error:
-            yield from (("file", line) for line in str(error).splitlines())
+            for line in str(error).splitlines():
+                key, _, message = line.removeprefix("participation.").partition(": ")
+                yield (key, message) if key in _LOG_KEYS else ("dataset" if self.dataset else "file", line)
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if the trace has no available client in the first `rounds` rounds, and None otherwise."""
         process = self.build_unmodified_process(world)
-        last_round_s = self.offset_s + (rounds - 1) * self.round_s
-        if rounds > _MAX_CHECKED_ROUNDS:
+        if not np.diff(process.sessions.offsets)[process.devices].any():
+            return "no client's device is ever online; check `between` and `online`"
+        if rounds > _MAX_CHECKED_ROUNDS or len(process.cohort(1)) or process.find_seen(range(1, rounds + 1)).any():
             return None
-        if not isinstance(process.length_s, float):  # Each client has its own cycle.
-            if any(process.cohort(round).size for round in range(1, rounds + 1)):
-                return None
-            return f"none of the {rounds:,} rounds starts inside an availability window; change offset_s or round_s"
-        times = process.compute_round_times(np.arange(1, rounds + 1))
-        # A client is available at t if more windows have started than ended.
-        started = np.searchsorted(np.sort(process.start_s), times, side="right")
-        ended = np.searchsorted(np.sort(process.end_s), times, side="right")
-        if (started > ended).any():
-            return None
-        first_start, end = process.start_s.min(), process.end_s.max()
+        last_round_s = process.offset_s + (rounds - 1) * self.round_s
+        first_start, end = process.sessions.start_s.min(), process.sessions.end_s.max()
         if first_start > last_round_s:
             text = f"the first window starts at {first_start:.15g} s, after the last round at {last_round_s:.15g} s"
             return f"{text}: use offset_s"
-        if not self.cycle and self.offset_s >= end:
-            text = f"the last window ends at {end:.15g} s, before round 1 at {self.offset_s:.15g} s"
+        if not self.cycle and process.offset_s >= end:
+            text = f"the last window ends at {end:.15g} s, before round 1 at {process.offset_s:.15g} s"
             return f"{text}: lower offset_s, or give cycle: true"
         return f"none of the {rounds:,} rounds starts inside an availability window; change offset_s or round_s"
 
 
-_MAX_CHECKED_ROUNDS = 1_000_000
-"""Runs with more rounds than this skip the check that at least one client is ever available."""
+def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) -> DeviceLog:
+    """Read a trace's log. With `world`, FedScale's file gives one device for each client."""
+    path = _locate(trace, folder)
+    if trace.dataset is not None and not path.exists():
+        remedy = f"`fedsim data get {trace.dataset}` fetches it into {path.parent}"
+        raise ScenarioError(f"participation.dataset: {trace.dataset} has not been downloaded; {remedy}")
+    if fedscale.is_pickled(path):
+        for key in (key for key in _TABLE_KEYS if getattr(trace, key)):
+            raise ScenarioError(f"participation.{key}: applies to a table, and not to FedScale's file; remove it")
+        return fedscale.read_log(path, world, trace.client_ids)
+    format = LogFormat(
+        columns=trace.columns or LogColumns(),
+        online=None if trace.online is None else tuple(str(state) for state in trace.online),
+        starts_online=trace.initially == "online",
+        timeout_s=trace.timeout_s,
+        time_unit=trace.time_unit,
+        time_format=trace.time_format,
+        decimal=trace.decimal,
+        may_be_plain=trace.offset_s != "random" and not any(getattr(trace, key) for key in _LOG_KEYS),
+    )
+    return read_log(path, format)
 
 
-def merge_availability_windows(clients: Ids, start: Vector, end: Vector) -> tuple[Ids, Vector, Vector]:
-    """Sort availability windows by client and time, and merge a client's windows that touch or overlap.
-
-    >>> clients, starts, ends = np.array([1, 0, 1]), np.array([5.0, 0.0, 2.0]), np.array([9.0, 1.0, 5.0])
-    >>> [column.tolist() for column in merge_availability_windows(clients, starts, ends)]
-    [[0, 1], [0.0, 2.0], [1.0, 9.0]]
-    """
-    order = np.lexsort((start, clients))
-    clients, start, end = clients[order], start[order], end[order]
-    rank = np.cumsum(np.concatenate([[0], np.diff(clients) != 0]))
-    latest_end = _running_max_per_group(rank, end)
-    opens = np.concatenate([[True], (np.diff(rank) != 0) | (start[1:] > latest_end[:-1])])
-    firsts = np.flatnonzero(opens)
-    last = np.append(firsts[1:], len(clients)) - 1
-    return clients[firsts], start[firsts], latest_end[last]
+def _locate(trace: Trace, folder: str) -> Path:
+    if trace.dataset is not None:
+        return resolve_path(get_cache_folder() / trace.dataset / f"{trace.dataset}.csv")
+    return resolve_path(trace.file or "", folder)
 
 
-def _running_max_per_group(group: Ids, values: Vector) -> Vector:
-    """Return the cumulative maximum of `values`, computed separately for each group.
+def _choose_stretch(trace: Trace, log: DeviceLog) -> tuple[float, float]:
+    begin_s, end_s = 0.0, log.last_s
+    if log.clock.is_plain:
+        # A table of Unix times must not restart in 1970.
+        skipped = min(float(trace.offset_s), log.first_s)
+        begin_s = skipped if skipped > end_s - skipped else 0.0
+        if log.first_s - begin_s > end_s - log.first_s:
+            doubt = f"the trace's clock starts at {begin_s:.15g} s, but its first session at {log.first_s:.15g} s"
+            warn_about_reading(log.path, f"{doubt}; to start with that session, set `time_unit: s` and no offset_s")
+    elif trace.between is not None:
+        begin_s, end_s = map(log.clock.read_bound, trace.between)
+        span = f"the log spans {log.clock.describe(log.first_s)} to {log.clock.describe(log.last_s)}"
+        inside_s = min(end_s, log.last_s) - max(begin_s, log.first_s)
+        if inside_s <= 0:
+            raise ScenarioError(f"participation.between: holds no part of the log; give [FROM, TO]; {span}")
+        if inside_s < 0.9 * (end_s - begin_s):
+            warn_about_reading(log.path, f"{span}, and says nothing about the rest of `between`")
+    if trace.cycle and log.periods_s is None and end_s - begin_s > (trace.length_s or np.inf):
+        text = f"must not exceed length_s ({trace.length_s:g}), got {end_s - begin_s:g}; `between` keeps a part"
+        key = "end_s" if log.clock.is_plain else "the seconds of the log"
+        raise ScenarioError([Problem(str(log.path), log.last_line, 1, key, text)])
+    return begin_s, end_s
 
-    `group` holds the group ID of each value, and must be sorted.
-    """
-    # This is used to merge each client's overlapping availability windows. It works on the integer ranks of the values,
-    # so that no floating-point precision is lost.
-    sorted_values, rank = np.unique(values, return_inverse=True)
-    lifted = np.maximum.accumulate(group * len(sorted_values) + rank)
-    return np.asarray(sorted_values[lifted - group * len(sorted_values)], dtype=np.float64)
+
+def _choose_start(trace: Trace, log: DeviceLog, world: EnvironmentInfo, begin_s: float, length_s: float) -> float:
+    if trace.offset_s == "random":
+        # Groups that replay the same stretch share their time of day.
+        while isinstance(world, GroupEnvironment):
+            world = world.outer
+        return begin_s + create_generator(world.seed, "participation.trace.offset").random() * length_s
+    if log.clock.is_plain or log.periods_s is not None:
+        return trace.offset_s
+    if trace.offset_s >= length_s:
+        doubt = f"offset_s ({trace.offset_s:.15g}) lies beyond the {length_s:.15g} s of the trace"
+        warn_about_reading(log.path, f"{doubt}; it counts from the start of the log, or of `between`")
+    return begin_s + trace.offset_s

@@ -77,16 +77,16 @@ class ScheduleSummary:
     def mean_participation_streak_rounds(self) -> float:
         """The mean number of consecutive rounds in which a client takes part, or NaN if no client ever left.
 
-        It is estimated as 1 / P(a participant is absent in the next round). Streaks that are unfinished at the end of
-        the simulation therefore do not bias the estimate.
+        Streaks that the first or the last round cuts short count with their observed lengths.
         """
-        return (self.num_stays + self.num_departures) / self.num_departures if self.num_departures else float("nan")
+        streaks = self.num_departures + int(self.cohort_sizes[-1])
+        return int(self.cohort_sizes.sum()) / streaks if self.num_departures else float("nan")
 
     @property
     def mean_absence_streak_rounds(self) -> float:
-        """The mean number of consecutive rounds in which a client is absent, or NaN if no client ever returned."""
-        away = self.num_clients * (self.rounds - 1) - self.num_stays - self.num_departures
-        return away / self.num_returns if self.num_returns else float("nan")
+        """The same for the rounds in which a client is absent, or NaN if no client ever returned."""
+        away = self.num_clients - self.cohort_sizes
+        return int(away.sum()) / (self.num_returns + int(away[-1])) if self.num_returns else float("nan")
 
 
 def summarize_participation_process(

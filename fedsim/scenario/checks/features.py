@@ -88,6 +88,14 @@ def _freezes_factor_by_round(model: Any) -> bool:
     return method is not None and method.get_factor_frozen_in_round(1) is not None
 
 
+def has_dropouts(participation: Any) -> bool:
+    """Return whether the devices of any trace can leave during a round."""
+    return any(
+        part.kind == "trace" and getattr(part, "dropouts", False)
+        for part in iterate_nested_participation_configs(participation)
+    )
+
+
 def _has_fixed_cohorts(participation: Any) -> bool:
     return any(part.kind in ("schedule", "trace") for part in iterate_nested_participation_configs(participation))
 
@@ -435,6 +443,7 @@ RUN_FEATURES = (
         lambda data: data.dataset == "quadratic",
         lacks={"examples": "has none"},
     ),
+    Feature("a trace's `dropouts`", has_dropouts, ("participation", "dropouts"), needs=("rounds",)),
     Feature(
         "`devices.invite`",
         lambda devices: devices is not None and devices.invite > 1,

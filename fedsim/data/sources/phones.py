@@ -1,0 +1,93 @@
+"""When 300 phones were online during six days. The repository dhruvsgarg/flame derived this from MobiPerf's data."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+
+from fedsim.core import ScenarioError
+from fedsim.data.sources.archives import compute_checksum
+from fedsim.data.sources.downloads import DatasetFileDownload
+from fedsim.data.sources.source import Source
+
+COMMIT = "6ef1133bbf8cfc64589ad56d982523538c4cdad3"
+FOLDER = "lib/python/examples/async_cifar10/trainer/config_dir0.1_num300_traceFail_6d_3state"
+TABLE = "phones.csv"
+_MIRRORS = (f"https://raw.githubusercontent.com/dhruvsgarg/flame/{COMMIT}/{FOLDER}/",)
+
+
+def read_events(file: Path) -> list[tuple[int, str]]:
+    """Return the second and the new state of each of a phone's changes, or nothing for any other file."""
+    try:
+        text = json.loads(file.read_bytes())["hyperparameters"]["avl_events_2_state"]
+        return [(int(time), state) for time, state in re.findall(r"\((\d+), '(\w+)'\)", text)]
+    except (ValueError, KeyError, TypeError):
+        return []
+
+
+@dataclass(frozen=True)
+class PhoneFile(DatasetFileDownload):
+    """One phone's file. The checksum of the converted table covers its events."""
+
+    def has_valid_checksum(self, file: Path) -> bool:
+        return bool(read_events(file))
+
+
+@dataclass(frozen=True)
+class Phones(Source):
+    """Converts the publisher's files into one table of sessions."""
+
+    def _download_from_publisher(self, folder: Path, into: Path) -> None:
+        try:
+            files = [download.fetch(folder) for download in self.downloads]
+        except ScenarioError as error:
+            raise ScenarioError(f"{error}; clone the repository elsewhere, and pass it with --from") from error
+        try:
+            self._convert(files, into)
+        finally:
+            shutil.rmtree(folder)
+
+    def _download_dataset_package(self, folder: Path, into: Path) -> None:
+        raise ScenarioError("no package has this log; use --source publisher, or --from a clone of dhruvsgarg/flame")
+
+    def _unpack_local_archive_or_folder(self, path: Path, into: Path) -> None:
+        for folder in (path / FOLDER, path, *[path.parent] * (path.suffix == ".json")):
+            if (folder / self.downloads[0].name).is_file():
+                self._convert([folder / download.name for download in self.downloads], into)
+                return
+        table = path / TABLE if path.is_dir() else path
+        if not table.is_file():
+            raise ScenarioError(f"{path}: --from takes a clone of dhruvsgarg/flame, its folder {FOLDER}, or {TABLE}")
+        shutil.copyfile(table, into / TABLE)
+        self._verify(into)
+
+    def _convert(self, files: Sequence[Path], into: Path) -> None:
+        rows = ["client,start_s,end_s\n"]
+        for phone, file in enumerate(files):
+            # A phone's log ends with its last event.
+            for (start, state), (end, _) in pairwise(read_events(file)):
+                if state == "AVL_TRAIN" and start < end:
+                    rows.append(f"{phone},{start},{end}\n")
+        (into / TABLE).write_bytes("".join(rows).encode())
+        self._verify(into)
+
+    def _verify(self, folder: Path) -> None:
+        if compute_checksum(folder / TABLE) != self.files[TABLE][1]:
+            raise ScenarioError(f"the table has the wrong checksum; use the unchanged files of commit {COMMIT[:8]}")
+
+
+SOURCE = Phones(
+    name="phones",
+    description="when 300 phones were online in six days, for `participation.dataset`",
+    license="Apache 2.0 (dhruvsgarg/flame, which credits MobiPerf)",
+    package_name="",
+    megabytes=2.6,
+    command=(),
+    files={TABLE: (TABLE, "218ed1d752abce7c03f2c50f9562367bc2611207174a3670b8e1fc70efac2b7d")},
+    downloads=tuple(PhoneFile(f"trainer_{number}.json", _MIRRORS, "") for number in range(1, 301)),
+)

@@ -1,0 +1,108 @@
+"""Turn a log of sessions, of changes or of heartbeats into a `DeviceLog`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+
+import numpy as np
+
+from fedsim.core import ScenarioError
+from fedsim.core.behaviors import Behaviors
+from fedsim.core.config.input_files import InputFile, hash_input_file
+from fedsim.core.config.saved_scenarios import get_behaviors
+from fedsim.core.contracts import Ids, Vector
+from fedsim.participation.traces.options import LogFormat
+from fedsim.participation.traces.rows import LogClock, LogRows, read_rows
+from fedsim.participation.traces.sessions import Sessions, pair_changes
+from fedsim.tabular.errors import ReadError
+from fedsim.tabular.skipped_rows import warn_about_reading
+
+
+@dataclass(frozen=True, eq=False)
+class DeviceLog:
+    """When each device of a fleet was online. Times are seconds on `clock`.
+
+    Attributes
+    ----------
+    names, lines : each device's name and first line, in the order of the names.
+    first_s, last_s : the span of the log. Under `initially: online`, sessions begin at minus infinity.
+    observed_s : the last time in the file. Nobody knows when a session ended that reaches it.
+    last_line : the line of that time.
+    periods_s : for FedScale's file, the seconds after which each device repeats.
+    """
+
+    path: Path
+    names: tuple[str, ...]
+    lines: Ids
+    sessions: Sessions
+    clock: LogClock
+    first_s: float
+    last_s: float
+    observed_s: float
+    last_line: int = 0
+    periods_s: Vector | None = None
+
+
+def read_log(path: Path, format: LogFormat) -> DeviceLog:
+    """Read a log, unless this process has read the same content. Raise ScenarioError with the invalid rows."""
+    try:
+        content = hash_input_file(InputFile((), "", path)).sha256
+    except ScenarioError as error:
+        raise ReadError(path, str(error).rpartition(f"{path.name} ")[2]) from error
+    log, doubts = _read_log(path.absolute(), format, content, get_behaviors())
+    for doubt in doubts:
+        warn_about_reading(log.path, doubt)
+    return log
+
+
+@lru_cache(maxsize=16)
+def _read_log(path: Path, format: LogFormat, content: str, behaviors: Behaviors) -> tuple[DeviceLog, list[str]]:
+    rows = read_rows(path, format)
+    devices, start, end, is_online = rows.devices, rows.start, rows.end, rows.is_online
+    latest = start if end is None else np.fmax(start, end)
+    last_row = int(latest.argmax())
+    observed_s = last_s = float(latest[last_row])
+    if end is not None:
+        rows.doubts.extend(_close_sessions(rows, end, last_s))
+    else:
+        last_s += format.timeout_s or 0
+        (devices, start, end), is_online = pair_changes(devices, start, is_online, last_s)
+        if format.timeout_s:
+            end = np.minimum(end, (start + format.timeout_s).round(6))
+    end = np.where(is_online, end, start)
+    if format.starts_online:
+        first_rows = np.full(len(rows.names), last_s)
+        np.minimum.at(first_rows, devices, start)
+        devices = np.append(devices, np.arange(len(first_rows)))
+        start = np.append(start, np.full(len(first_rows), -np.inf))
+        end = np.append(end, first_rows)
+    sessions = Sessions.merge(len(rows.names), devices, start, end)
+    if not len(sessions.start_s):
+        raise ReadError(path, "no device is online for any time; check `columns`, `online` and `initially`")
+    lines = np.full(len(rows.names), rows.lines[-1])
+    np.minimum.at(lines, rows.devices, rows.lines)
+    first_s = float(rows.start.min())
+    log = DeviceLog(
+        path, rows.names, lines, sessions, rows.clock, first_s, last_s, observed_s, int(rows.lines[last_row])
+    )
+    return log, rows.doubts
+
+
+def _close_sessions(rows: LogRows, end: Vector, last_s: float) -> Iterator[str]:
+    """Fill in the missing ends, and count the sessions that are not ordinary."""
+    last_starts = np.full(len(rows.names), -np.inf)
+    np.maximum.at(last_starts, rows.devices, rows.start)
+    is_open = np.isnan(end)
+    is_last = rows.start == last_starts[rows.devices]
+    kinds = {
+        "last sessions without an end, which last until the log ends": is_open & is_last,
+        "earlier sessions without an end, which are skipped": is_open & ~is_last,
+        "sessions without a length, which are skipped": end == rows.start,
+    }
+    end[is_open] = np.where(is_last[is_open], last_s, rows.start[is_open])
+    for kind, is_of_kind in kinds.items():
+        if len(lines := rows.lines[is_of_kind & rows.is_online]):
+            yield f"{kind}: {len(lines):,} (first in line {lines[0]})"

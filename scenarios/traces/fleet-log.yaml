@@ -1,0 +1,24 @@
+# The five main strategies on the log of a simulated fleet, which simulate_log.py wrote.
+name: fleet-log
+rounds: 200
+data: {dataset: digits, clients: 40, partition: {kind: dirichlet, alpha: 0.1}}
+model: {name: mlp, hidden: [32]}
+client: {local_steps: 5, batch_size: 16, lr: 0.05}
+participation:
+  kind: trace
+  file: fleet-log.csv
+  columns: {client: vehicle, start: parked, end: left}
+  round_s: 1800
+  between: [2024-03-04, 2024-03-18]
+  assign: random  # Each seed deals the vans to the clients,
+  offset_s: random  # and starts at another time.
+  dropouts: true  # A van that leaves during a round does not reply.
+evaluate: {every: 20}
+compare:
+  - fedavg
+  - fedvarp
+  - {name: fedstale, probabilities: estimated, label: FedStale}
+  - fedau
+  - {name: gossip, preset: rare, evaluate_nodes: 10, label: Gossip}
+seeds: 5
+engine: {nodes: 1}
