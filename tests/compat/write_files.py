@@ -346,6 +346,15 @@ def scenario_file(name: str, scenario: dict[str, Any]) -> str:
     return f"{name}.yaml"
 
 
+def is_since(release: str, first: str) -> bool:
+    """Compare releases as numbers.
+
+    >>> is_since("0.10", "0.9"), is_since("0.9", "0.10")
+    (True, False)
+    """
+    return [*map(int, release.split("."))] >= [*map(int, first.split("."))]
+
+
 def write_inputs(release: str) -> None:
     # Release 0.1 ignored the weights of an edge list. Later releases reject them in a new run.
     weight = " 0.5" if release == "0.1" else ""
@@ -357,27 +366,27 @@ def write_inputs(release: str) -> None:
     if release != "0.1":
         Path("rule.py").write_text(RULE)
         Path("net.py").write_text(NET)
-    if release >= "0.3":
+    if is_since(release, "0.3"):
         Path("late.py").write_text(LATE)
         rows = [f"s{row % 4},{generator.normal():.3f},{generator.normal():.3f},{row // 4 % 2}\n" for row in range(80)]
         Path("data/table.csv").write_text("site,a,b,y\n" + "".join(rows))
-    if release >= "0.4":
+    if is_since(release, "0.4"):
         Path("kernels.py").write_text(KERNELS)
         images = generator.integers(0, 4, (37, 3, 16, 16), np.uint8)
         np.savez("data/images.npz", x=images[np.arange(400) % 37], y=np.arange(400) % 37 % 2)
-    if release >= "0.5":
+    if is_since(release, "0.5"):
         Path("refused.py").write_text(REFUSED)
-    if release >= "0.6":
+    if is_since(release, "0.6"):
         Path("contacts.csv").write_text("source,target,time\n0,1,20\n1,2,40\n2,3,60\n3,0,80\n")
         rows = ["client,r1,r2,r3,r4,r5,r6", "2,1,0,1,1,0,1", "0,0,1,1,0,1,1", "3,1,1,0,0,1,0", "1,0,0,1,1,1,0"]
         Path("matrix.csv").write_text("\n".join(rows) + "\n")
-    if release >= "0.7":
+    if is_since(release, "0.7"):
         Path("sequences.py").write_text(SEQUENCES)
         labels = np.arange(80) % 2
         np.savez("data/sensors.npz", x=generator.normal(size=(80, 3, 8)) * [[1], [10], [100]], y=labels)
         is_real = np.arange(8) < generator.integers(2, 9, (80, 1))
         np.savez("data/tokens.npz", x=generator.integers(1, 6, (80, 8)) * is_real, y=labels)
-    if release >= "0.8":
+    if is_since(release, "0.8"):
         write_logs(generator)
 
 
@@ -403,7 +412,7 @@ def write_branch() -> None:
 
 def write_runs(release: str) -> None:
     for first, scenarios in RUNS.items():
-        for name, scenario in scenarios.items() if first <= release else ():
+        for name, scenario in scenarios.items() if is_since(release, first) else ():
             # Only 0.1 read bytes without `divide_by`.
             divided = {"data": scenario["data"] | {"divide_by": 1}} if name == "bytes" and release != "0.1" else {}
             # Only 0.1 stopped on `update_norm`.
@@ -439,11 +448,11 @@ def write_studies(release: str) -> None:
     command("sweep", scenario_file("sweep", SWEEP), *serial)
     if release != "0.1":
         command("reproduce", scenario_file("card", CARD), "--out", "runs/card", *serial)
-    if release >= "0.4":
+    if is_since(release, "0.4"):
         command("compare", scenario_file("networks", CNN | {"compare": COMPARE["compare"]}), "--seeds", "1", *serial)
-    if release >= "0.5":
+    if is_since(release, "0.5"):
         command("reproduce", scenario_file("tuned-card", TUNED_CARD), "--record", "card.jsonl", *serial)
-    if release >= "0.6":
+    if is_since(release, "0.6"):
         write_interrupted_tuning(release)
     for path in [*Path().rglob("*")]:  # Pictures and pages are large, and fedsim never reads them.
         if path.suffix in (".png", ".html", ".svg", ".pdf"):
@@ -506,11 +515,11 @@ if __name__ == "__main__":
     write_inputs(sys.argv[1])
     write_runs(sys.argv[1])
     write_studies(sys.argv[1])
-    if sys.argv[1] >= "0.5":
+    if is_since(sys.argv[1], "0.5"):
         write_deployments()
-    if sys.argv[1] >= "0.7":
+    if is_since(sys.argv[1], "0.7"):
         write_service_database()
-    if sys.argv[1] >= "0.8":
+    if is_since(sys.argv[1], "0.8"):
         write_branch()
         write_synced_database()
     write_spool()
