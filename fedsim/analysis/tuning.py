@@ -31,13 +31,14 @@ if TYPE_CHECKING:
 
 TUNING_FILE = "tuning.csv"
 BRACKETED = "bracketed"
+BUDGET_SPENT = "budget spent"
 ALL_DIVERGED = "all diverged"
 NOT_LEARNED = "did not learn"
 _RATE_NAMES = {"client.lr": "client rate", "strategy.server_lr": "server rate"}
 
 
 def name_open_keys(keys: Sequence[str]) -> str:
-    """Return the verdict for a choice that is not bracketed.
+    """Return what tables say of a choice that is not bracketed.
 
     >>> name_open_keys(["strategy.server_lr"]), name_open_keys(["client.lr", "strategy.server_lr", "strategy.beta"])
     ('server rate open', 'both rates and beta open')
@@ -149,13 +150,12 @@ class GridSearchResults:
         return self.find_open_keys(label) if self.edge_keys is None else self.edge_keys[label]
 
     def get_verdict(self, label: str) -> str:
-        """Return "bracketed", "did not learn", "all diverged", or what is open, as in "server rate open"."""
+        """Return "bracketed", "budget spent", "did not learn" or "all diverged" for a tuned method."""
         if not self.best_settings_by_method[label].has_score:
             return ALL_DIVERGED
         if label in self.verdicts:
             return self.verdicts[label]
-        keys = self.find_open_keys(label)
-        return name_open_keys(keys) if keys else BRACKETED
+        return BUDGET_SPENT if self.find_open_keys(label) else BRACKETED
 
     def find_hyperparameters_at_grid_edge(self, point: TuningCandidateResult) -> tuple[str, ...]:
         """Return the hyperparameters whose value in one grid-search combination is the smallest or largest value tried.
@@ -265,12 +265,19 @@ class GridSearchResults:
             "seeds": self.seeds,
             "budget": self.budget,
             "verdicts": {label: self.get_verdict(label) for label in self.best_settings_by_method},
+            "open_keys": {label: list(self.find_open_keys(label)) for label in self.best_settings_by_method},
             "at_edge": {label: self._find_edge_keys(label) for label in self.best_settings_by_method},
             "tried": cells,
             "kept": skipped,
             **({"metrics": dict(self.metrics)} if self.metrics else {}),
             **({"caveats": self.caveats} if self.caveats else {}),
         }
+
+
+def describe_verdict(tuning: GridSearchResults, label: str) -> str:
+    """Return a verdict in the words of tables and figures, which name the open keys."""
+    verdict = tuning.get_verdict(label)
+    return name_open_keys(tuning.find_open_keys(label)) if verdict == BUDGET_SPENT else verdict
 
 
 def summarize_tuning(tuning: GridSearchResults, names: Mapping[str, str]) -> list[str]:
@@ -293,7 +300,7 @@ def describe_preparation(label: str, strategy: Any, tuning: GridSearchResults | 
     if tuning is None or label not in tuning.best_settings_by_method:
         return Preparation(knows)
     tuning = tuning.of_method(label)
-    verdict = tuning.get_verdict(label)
+    verdict = describe_verdict(tuning, label)
     if verdict not in (ALL_DIVERGED, NOT_LEARNED) and (edges := tuning._find_edge_keys(label)):
         verdict += f", at the edge of {', '.join(edges)}"
     trials = tuple(_describe_trial(point, tuning.metric) for point in tuning.rank_trials(label))

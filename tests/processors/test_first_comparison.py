@@ -5,6 +5,7 @@ import re
 import pytest
 
 import fedsim
+from fedsim.analysis.tuning import describe_verdict
 from tests.docs.test_pages import ROOT, read_code_blocks
 
 SCENARIO = ROOT / "scenarios" / "first-comparison.yaml"
@@ -22,7 +23,7 @@ def test_the_claims_of_the_readme_hold(tmp_path, quick_studies):
     # Another processor may classify a few test examples differently.
     assert study.table.test_accuracy.tolist() == pytest.approx(shown, abs=0.002)
     verdicts = [row.rpartition("  ")[2] for row in table.splitlines()[2:]]
-    assert verdicts == [study.tuning.get_verdict(label) for label in study.table.index]
+    assert verdicts == [describe_verdict(study.tuning, label) for label in study.table.index]
 
     for storing in (fedvarp, fedstale):
         assert 0.35 < storing.sampling_variance / fedavg.sampling_variance < 0.65

@@ -95,7 +95,9 @@ def test_search_leaves_its_start_within_the_budget_and_the_comparison_uses_its_c
         assert [saved["client"]["lr"], saved["strategy"]["server_lr"]] == [best.values[key] for key in RATES]
         assert not {"tune", "validation"} & saved.keys()
     saved = json.loads((searched.folder / "comparison.json").read_text())["tuning"]
-    assert saved["verdicts"] == {"plain": "both rates open", "stale": "both rates and beta open"}
+    assert saved["verdicts"] == {"plain": "budget spent", "stale": "budget spent"}
+    rates = ["client.lr", "strategy.server_lr"]
+    assert saved["open_keys"] == {"plain": rates, "stale": [*rates, "strategy.beta"]}
 
 
 @pytest.mark.slow

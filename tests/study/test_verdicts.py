@@ -36,3 +36,6 @@ def test_a_failure_at_a_larger_client_rate_does_not_close_the_server_rate(tmp_pa
     table = (study.folder / "table.md").read_text()
     assert "server rate open" in table
     assert "bracketed" not in table
+    (label,) = study.labels
+    assert study.tuning.get_verdict(label) == study.as_json()["tuning"]["verdicts"][label] == "budget spent"
+    assert study.tuning.open_keys[label] == ("strategy.server_lr",)

@@ -12,7 +12,7 @@ from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.facts import Settings
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.methods import Preparation, add_setting
-from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
+from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult, describe_verdict
 from fedsim.analysis.views.chart import Tile, TileMap, label_positions
 from fedsim.analysis.views.table import Table, format_hyperparameter_value
 from fedsim.metrics.registry import higher_is_better
@@ -77,7 +77,7 @@ def chart_trials(name: str, tuning: GridSearchResults, label: str) -> TileMap:
         "a cell shows its best trial's mean, and a search chooses among the trials to which it gave the most seeds",
         "a race keeps its starting values unless they are clearly beaten",
     )
-    return TileMap(f"{name}: {tuning.get_verdict(label)}", axes[0], axes[1], tiles, notes)
+    return TileMap(f"{name}: {describe_verdict(tuning, label)}", axes[0], axes[1], tiles, notes)
 
 
 def _list_ticks(values: Sequence[Any]) -> list[Any]:
