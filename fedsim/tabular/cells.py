@@ -36,6 +36,7 @@ from fedsim.tabular.workbooks import UncomputedFormula, Worksheet
 MIN_FAST_CHARACTERS = 1 << 20
 """A smaller file is read row by row in less time than it takes to import pyarrow."""
 _HEADER_LIMIT_HINT = f"; the table must begin within the first {SAMPLE_ROWS} rows"
+SPACES_HINT = '; if spaces separate the cells, set `delimiter: " "`'
 _END_OF_CELL = "\x00"
 _CHUNK_CELLS = 1 << 16
 
@@ -100,7 +101,12 @@ def find_matching_columns(names: Sequence[str], name: str) -> list[int]:
 
 
 def read_cells(
-    path: Path, expected: Sequence[str], dialect: TableFormatOptions = AUTO_DIALECT, *, row_names: bool = False
+    path: Path,
+    expected: Sequence[str],
+    dialect: TableFormatOptions = AUTO_DIALECT,
+    *,
+    row_names: bool = False,
+    units: bool = False,
 ) -> TableCells:
     """Read a table. Skip titles above the header, comments, empty rows, repeated headers and final rows of totals.
 
@@ -110,6 +116,7 @@ def read_cells(
     expected : column names by which the header is recognized. The caller must check that the result has them.
     dialect : the parts of the format that should not be detected.
     row_names : whether rows may start with a name that has no cell in the header, as R's `write.table` writes them.
+    units : whether to skip rows of units under the header.
 
     Raises
     ------
@@ -143,6 +150,10 @@ def read_cells(
         elif candidate.is_json:
             rows.skipped[skipped_rows.COMMENT] += find_comment_lines(candidate.text)
         _store_rows(cells, rows.filter(records), has_texts=has_texts, is_sheet=candidate.sheet is not None)
+    if units and not (has_texts or dialect.columns or candidate.is_json):
+        kept = set(cells.lines[:SAMPLE_ROWS].tolist())
+        if count := skipped_rows.count_unit_rows([row for line, row in sample if line in kept]):
+            rows.skipped[skipped_rows.UNITS] += _remove_first_rows(cells, count)
     count = _count_summary_rows(cells, expected) if len(cells.lines) else 0
     doubt = None
     if count and not has_texts:
@@ -183,6 +194,7 @@ def _choose_format(
     if dialect.columns and not header.is_match:
         header, candidate, sample = max(parses, key=lambda parse: len(parse[2][parse[0].start][1]))
         message = f"has {len(sample[header.start][1])} columns, but `columns` lists {len(dialect.columns)} names"
+        hint = SPACES_HINT if len(sample[header.start][1]) == 1 else hint
         raise ReadError(path, message + hint, header.line, "columns")
     return header, candidate, sample
 
@@ -303,6 +315,16 @@ def _count_summary_rows(cells: TableCells, expected: Sequence[str]) -> int:
         return int(skipped_rows.has_totals_row_as_in_0_3(last_chunk))
     labels = find_matching_columns(cells.names, expected[0]) if len(expected) == 1 else []
     return skipped_rows.count_summary_rows(cells.columns, get_last_rows(skipped_rows.MAX_SUMMARY_ROWS), labels)
+
+
+def _remove_first_rows(cells: TableCells, count: int) -> list[int]:
+    """Remove rows from the top of a table, and return their lines."""
+    removed: list[int] = cells.lines[:count].tolist()
+    cells.columns = [column.skip(count) for column in cells.columns]
+    cells.lines = cells.lines[count:]
+    cells.irregular = {row - count: length for row, length in cells.irregular.items() if row >= count}
+    cells.uncomputed = {index: (max(0, row - count), text) for index, (row, text) in cells.uncomputed.items()}
+    return removed
 
 
 def _remove_last_rows(cells: TableCells, count: int) -> list[int]:

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import zip_longest
 from pathlib import Path
 
 from fedsim.tabular.header import drop_trailing_empty_cells, is_comment_row, normalize_column_name
@@ -21,6 +22,7 @@ _is_trial: ContextVar[bool] = ContextVar("is_trial", default=False)
 
 ABOVE, EMPTY, COMMENT = "above the table", "empty", "read as a comment"
 REPEATED, MERGED, SUMMARY = "repeating the header", "merged into one cell", "holding totals or averages"
+UNITS = "holding units"
 
 MAX_SUMMARY_ROWS = 10
 _TOTAL = re.compile(r"\s*(grand total|totals?|sum):?\s*", re.IGNORECASE)
@@ -36,6 +38,11 @@ _STATISTIC = re.compile(r"\s*(min(imum)?|max(imum)?|count|n|sd|variance)[.:]?\s*
 """These could be ordinary values, so they count only next to a row of totals or averages."""
 _RESULT = re.compile(r"[=#].*|[^a-z]*e[-+]?[0-9]+", re.IGNORECASE)
 """A formula, an error such as #DIV/0!, or a number with an exponent."""
+_MAX_UNIT_ROWS = 3
+_NUMBER = re.compile(r"[-+]?[.,]?[0-9][0-9.,]*(e[-+]?[0-9]+)?", re.IGNORECASE)
+_NO_VALUE = re.compile(r"|[-?.]+|[-#<]?(n/?a|nan|null|none)>?|[-+]?inf(inity)?", re.IGNORECASE)
+_READING = re.compile(r"\W*(?!1/[^0-9]|10\^)\d|.*[0-9][-/:][0-9]")
+"""Matches the start of a number, a date or a value such as <0.1, but not of the units 1/s and 10^3."""
 
 
 @dataclass
@@ -127,6 +134,28 @@ def trying_reading() -> Iterator[None]:
         yield
     finally:
         _is_trial.reset(token)
+
+
+def count_unit_rows(first_rows: Sequence[list[str]]) -> int:
+    """Return how many rows at the top of a table have no reading, and words above columns of numbers.
+
+    >>> count_unit_rows([["", "kW"], ["a", "1.5"], ["b", "2"]]), count_unit_rows([["a", "ERR"], ["a", "1"], ["b", "2"]])
+    (1, 0)
+    """
+    count = next((index for index, row in enumerate(first_rows) if any(map(_READING.match, row))), 0)
+    if not 0 < count <= _MAX_UNIT_ROWS:
+        return 0
+    below = [
+        {cell.strip() for cell in column if not _NO_VALUE.fullmatch(cell.strip())}
+        for column in zip_longest(*first_rows[count:], fillvalue="")
+    ]
+    numeric = {index for index, cells in enumerate(below) if 2 * len([*filter(_NUMBER.fullmatch, cells)]) > len(cells)}
+    for position, row in enumerate(first_rows[:count]):
+        words = {index for index, cell in enumerate(row) if not _NO_VALUE.fullmatch(cell.strip())}
+        recurs = any(cell.strip() in cells for cell, cells in zip(row, below, strict=False))
+        if recurs or not words & numeric:
+            return position
+    return count
 
 
 def count_summary_rows(columns: Sequence[TextColumn], last_rows: Sequence[list[str]], labels: Sequence[int]) -> int:

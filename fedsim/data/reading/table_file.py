@@ -99,7 +99,7 @@ def open_table(
     """
     if is_parquet(path):
         return _open_parquet(path, [label, *features, *([client] if client else [])])
-    cells = read_cells(path, [label], dialect, row_names=True)
+    cells = read_cells(path, [label], dialect, row_names=True, units=get_behaviors().skips_rows_of_units)
     if find_matching_columns(cells.names, label):  # Otherwise the missing label is the better explanation.
         for row, count in cells.irregular.items():
             if count > len(cells.names):
