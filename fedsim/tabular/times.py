@@ -62,6 +62,10 @@ class TimeError(ValueError):
         self.row = row
 
 
+class CycleError(TimeError):
+    """Times without a date or a year pass midnight or New Year."""
+
+
 @dataclass(frozen=True)
 class Times:
     """A column of times.
@@ -125,6 +129,22 @@ def parse_times(
     return times
 
 
+def list_readings(cells: Any) -> list[Vector]:
+    """Return the cells in each format that fits best, with NaN where it does not, and without choosing one."""
+    column = _Column(cells, key="", describe_row=str, owners=None, numbers=None)
+    return [column.read(format).values for format in column.list_formats()]
+
+
+def find_jump_back(times: Vector, owners: npt.NDArray[Any] | None, length: float) -> int | None:
+    """Return a row at which times that are mostly in order go back by more than `length`, or None."""
+    steps, rows = _list_steps(times, owners)
+    # The latest row may come first. A shuffled file jumps all the time, and gives no evidence.
+    for forward in (steps, -steps):
+        if np.count_nonzero(forward < 0) < np.count_nonzero(steps) / 5 and forward.min() < -length:
+            return int(rows[forward.argmin()])
+    return None
+
+
 class _Column:
     def __init__(
         self,
@@ -165,7 +185,7 @@ class _Column:
 
     def detect(self) -> Times:
         """Return the likeliest reading. It lacks some rows if no format fits all."""
-        ranks = self._list_formats()
+        ranks = self.list_formats()
         readings = [self.read(format) for format in ranks]
         complete = [one for one in readings if (np.isnan(one.values) == self.is_blank).all()]
         if NUMBER in ranks:
@@ -181,7 +201,7 @@ class _Column:
                 raise TimeError(f"{self._quote(row)} may begin with the day or the month; {advice}", row)
         return self._compare(best, [one for one in complete if ranks[one.format] != _USUAL], ranks)
 
-    def _list_formats(self) -> dict[str, int]:
+    def list_formats(self) -> dict[str, int]:
         """Return the formats that fit a sample of the cells, with their ranks."""
         rows = np.flatnonzero(~self.is_blank)
         if not len(rows):
@@ -240,18 +260,9 @@ class _Column:
         differs = np.abs(one.values - other.values) > 0
         return int(differs.argmax()) if differs.any() else None
 
-    def _list_steps(self, times: Times) -> tuple[Vector, npt.NDArray[np.intp]]:
-        """Return the steps between each owner's consecutive rows, and the rows at which they end."""
-        rows = np.flatnonzero(~np.isnan(times.values))
-        if self.owners is None:
-            return np.diff(times.values[rows]), rows[1:]
-        rows = rows[np.argsort(self.owners[rows], kind="stable")]
-        is_within = self.owners[rows[1:]] == self.owners[rows[:-1]]
-        return np.diff(times.values[rows])[is_within], rows[1:][is_within]
-
     def _count_reversals(self, times: Times) -> int:
         """Count the steps against the direction of most rows. The latest row may come first."""
-        steps, _ = self._list_steps(times)
+        steps, _ = _list_steps(times.values, self.owners)
         return int(min((steps > 0).sum(), (steps < 0).sum()))
 
     def _quote(self, row: int) -> str:
@@ -272,16 +283,20 @@ class _Column:
     def reject_new_cycle(self, times: Times) -> None:
         """Raise TimeError if sorting would put the next morning before the evening, or January before December."""
         cycle = get_cycle(times.format)
-        if cycle is None:
-            return
-        steps, rows = self._list_steps(times)
-        # A shuffled file jumps all the time, and gives no evidence.
-        for forward in (steps, -steps):
-            if np.count_nonzero(forward < 0) < len(steps) / 5 and forward.min() < -cycle / 2:
-                row = int(rows[forward.argmin()])
-                moment, part = {DAY: ("midnight", "date"), YEAR: ("New Year", "year")}[cycle]
-                problem = f"the times pass {moment} in {self.describe_row(row)}, but have no {part}"
-                raise TimeError(f"{problem}; add the {part} to them, and to `{self.key}` if it is set", row)
+        if cycle is not None and (row := find_jump_back(times.values, self.owners, cycle / 2)) is not None:
+            moment, part = {DAY: ("midnight", "date"), YEAR: ("New Year", "year")}[cycle]
+            problem = f"the times pass {moment} in {self.describe_row(row)}, but have no {part}"
+            raise CycleError(f"{problem}; add the {part} to them, and to `{self.key}` if it is set", row)
+
+
+def _list_steps(times: Vector, owners: npt.NDArray[Any] | None) -> tuple[Vector, npt.NDArray[np.intp]]:
+    """Return the steps between each owner's consecutive rows, and the rows at which they end."""
+    rows = np.flatnonzero(~np.isnan(times))
+    if owners is None:
+        return np.diff(times[rows]), rows[1:]
+    rows = rows[np.argsort(owners[rows], kind="stable")]
+    is_within = owners[rows[1:]] == owners[rows[:-1]]
+    return np.diff(times[rows])[is_within], rows[1:][is_within]
 
 
 def _trim(cells: Any) -> Any:

@@ -52,6 +52,7 @@ def partition_arrays(
     allow_token_ids: bool = True,
     class_names: Array | None = None,
     time_gap: int | None = None,
+    recordings: Ints | None = None,
     is_series: bool = False,
 ) -> Partitioned:
     """Check the arrays, hold out a test set, and partition the other examples among the clients.
@@ -69,6 +70,7 @@ def partition_arrays(
     allow_token_ids : whether int64 features may be token ids. They then stay int64, unless they are divided.
     class_names : the name of each class, if the labels were text.
     time_gap : `data.gap` if the examples are split by time, and otherwise None.
+    recordings : the recording of each example in a split by time, unless that is its client or its domain.
     is_series : whether examples with two axes keep their shape.
 
     Raises
@@ -113,7 +115,7 @@ def partition_arrays(
 
     train = np.arange(len(y))
     split_seed = seed if split_seed is None else split_seed
-    by_time = None if time_gap is None else TimeSplit(time_gap)
+    by_time = None if time_gap is None else TimeSplit(time_gap, recordings)
     if isinstance(partition, Natural):
         ids = _read_client_ids(source, arrays, partition.column)
         owners = partition.encode_client_ids(ids)
@@ -152,7 +154,7 @@ def partition_arrays(
         domains = None
         if (by_domain := find_domains(partition)) is not None:
             train, domains = _read_domains(source, arrays, by_domain)
-        if by_time is not None:
+        if by_time is not None and recordings is None:
             by_time = replace(by_time, recordings=np.zeros(len(y), np.int64) if domains is None else domains.rows)
         if test is None:
             groups = strata if domains is None else domains.rows * (strata.max() + 1) + strata

@@ -10,17 +10,26 @@ import numpy as np
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.indices import find_indices
-from fedsim.data.reading.table_columns import MAX_NUMERIC_CATEGORIES, ColumnError, has_mostly_distinct_values
+from fedsim.data.reading.table_columns import (
+    MAX_NUMERIC_CATEGORIES,
+    ColumnError,
+    ParsedTable,
+    has_mostly_distinct_values,
+    join_names_for_message,
+)
 from fedsim.data.reading.table_folder import TABLE_SUFFIX
-from fedsim.data.reading.table_loading import create_cutter, predicts_numbers, split_rows, splits_by_time
+from fedsim.data.reading.table_loading import create_cutter, predicts_numbers, split_rows, split_table, splits_by_time
 from fedsim.data.reading.table_options import TableOptions
 from fedsim.data.reading.table_parsing import (
+    carries_readings,
     find_client_column,
     is_forecast,
     list_labels,
     list_named_features,
+    list_time_columns,
     parse_table,
 )
 from fedsim.data.reading.targets import find_target_warnings
@@ -63,11 +72,22 @@ def find_option_problems(config: TableOptions) -> Iterator[tuple[str, str]]:
 
 def _find_time_problems(config: TableOptions) -> Iterator[tuple[str, str]]:
     yield from find_split_problems("time" if splits_by_time(config) else None, config.gap, config.partition)
-    if config.time is not None and config.split_by == "random" and find_indices(config.partition) is not None:
-        yield "time", "sorts the rows, which a split file numbers as they are saved; remove this key"
-    if config.time is not None and config.time in (*list_labels(config), config.client):
-        yield "time", f"{config.time} is already the label or the client column; choose another column"
-    for needed, keys in {"window": ("stride", "horizon", "max_step"), "time": ("time_format", "max_step")}.items():
+    if (config.time or config.recording) and config.split_by == "random" and find_indices(config.partition) is not None:
+        key = "time" if config.time else "recording"
+        yield key, "sorts the rows, which a split file numbers as they are saved; remove this key"
+    times = list_time_columns(config)
+    for name in times:
+        if name in (*list_labels(config), config.client):
+            yield "time", f"{name} is already the label or the client column; choose another column"
+    if len(set(times)) < len(times):
+        yield "time", "lists a column twice; remove the duplicate"
+    if times == (config.recording,):
+        yield "recording", f"{config.recording} is already the column of times; choose another column"
+    dependents = {
+        "window": ("stride", "horizon", "max_step", "short_clients"),
+        "time": ("time_format", "max_step", "repeated_times"),
+    }
+    for needed, keys in dependents.items():
         for key in keys:
             if getattr(config, needed) is None and getattr(config, key) != getattr(type(config), key):
                 yield key, f"applies only together with `{needed}`; set that, or remove this key"
@@ -145,15 +165,9 @@ def find_table_warnings(
         if config.prompt == "instruction" and "input" in table.dropped_columns:
             yield "input", "the column 'input' is not used; set `input: input` to add it to the prompts"
         label = table.label
-        if (cutter := create_cutter(config)) is not None and table.ticks is not None:
-            split = split_rows(config, table, seed, folder, answers)
-            yield from cutter.find_warnings(split, table.ticks)
-            if config.test_path is not None and table.client is not None and table.test_clients is None:
-                advice = f"add the column {config.client!r}" if config.client else "give a folder with a file for each"
-                yield "test_path", f"names no clients, so a window may span two; if it holds several, {advice}"
-            if not split.num_classes and not config.scale_label and (size := np.abs(split.y).mean()) > 100:
-                text = f"the labels average {size:.3g} in size, which a network takes long to reach"
-                yield "label", f"{text}; set `scale_label: true`"
+        if config.window is not None:
+            table, split = split_table(config, table, seed, folder, answers, None)
+            yield from _find_window_warnings(config, table, split)
         if len(list_labels(config)) != 1:
             return
         if label.texts is None and answers is None and not predicts_numbers(config, table, answers):
@@ -167,6 +181,42 @@ def find_table_warnings(
             yield from (
                 ("label", text) for text in find_target_warnings(split_rows(config, table, seed, folder, answers))
             )
+
+
+def _find_window_warnings(config: TableOptions, table: ParsedTable, split: Partitioned) -> Iterator[tuple[str, str]]:
+    if config.short_clients == "drop" and table.client is not None:
+        kept = set(split.names_of_clients or ())
+        if short := [repr(name) for name in table.client.texts or () if name not in kept]:
+            problem = f"left out {len(short):,} of {len(short) + len(kept):,} clients for lack of a training window"
+            yield "short_clients", f"{problem}: {join_names_for_message(short)}"
+    if (cutter := create_cutter(config, table)) is not None:
+        yield from cutter.find_warnings(split)
+    if carries_readings(config):
+        yield from _find_gap_warnings(table, split)
+    features = {feature.name for feature in table.features}
+    if is_forecast(config) and (unseen := [repr(label.name) for label in table.labels if label.name not in features]):
+        problem = f"the model cannot see the past of the label {join_names_for_message(unseen)}"
+        yield "features", f"{problem}, so it may lose to repeating the last value; list the label in `features`"
+    if config.test_path is not None and table.client is not None and table.test_clients is None:
+        advice = f"add the column {config.client!r}" if config.client else "give a folder with a file for each"
+        yield "test_path", f"names no clients, so a window may span two; if it holds several, {advice}"
+    if not split.num_classes and not config.scale_label and (size := np.abs(split.y).mean()) > 100:
+        text = f"the labels average {size:.3g} in size, which a network takes long to reach"
+        yield "label", f"{text}; set `scale_label: true`"
+
+
+def _find_gap_warnings(table: ParsedTable, split: Partitioned) -> Iterator[tuple[str, str]]:
+    if count := np.count_nonzero(~table.has_target):
+        yield "missing", f"the label is missing in {count:,} of {len(table.label.values):,} rows, which are no targets"
+    names = split.names_of_clients or range(split.num_clients)
+    for feature in table.features:
+        is_gap = np.isnan(feature.values[split.order])
+        if len(unread := np.flatnonzero(np.logical_and.reduceat(is_gap, split.offsets[:-1]))):
+            who = join_names_for_message(f"client {names[client]!r}" for client in unread)
+            yield "missing", f"{feature.name!r} has no training value at {who}, and is filled from the other clients"
+        elif is_gap.mean() > 0.5:
+            problem = f"{is_gap.mean():.0%} of the training values of {feature.name!r} are filled"
+            yield "missing", f"{problem}; consider listing `features` without it"
 
 
 def find_order_warnings(config: TableOptions, folder: str, *, has_validation: bool) -> Iterator[tuple[str, str]]:

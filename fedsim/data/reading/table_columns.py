@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from decimal import Decimal, InvalidOperation
@@ -19,10 +19,12 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
 from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX
+from fedsim.data.reading.table_codes import blank_codes, find_likely_codes
 from fedsim.data.reading.table_file import TableColumn, TableFile
-from fedsim.data.reading.table_times import TimeError, TimeOptions, find_time_column, number_rows_by_time, read_times
+from fedsim.data.reading.table_order import RowOrder, TimeOptions, number_combinations, order_rows
+from fedsim.data.reading.table_times import find_time_column, quote_time, read_times
 from fedsim.plugins.typo_suggestions import did_you_mean
-from fedsim.tabular.cells import find_matching_columns
+from fedsim.tabular.cells import SPACES_HINT, find_matching_columns
 from fedsim.tabular.header import strip_and_normalize_unicode
 from fedsim.tabular.numbers import Mask, Vector, normalize_number_text
 from fedsim.tabular.skipped_rows import SUMMARY_NAME
@@ -78,12 +80,21 @@ class LabelColumn:
     values : per row, numbers, or indices into `texts`; NaN where a value is missing.
     texts : the distinct values in sorted order; None for a label column of numbers.
     has_decimals : whether any number is written with a decimal mark or an exponent.
+    means : under `repeated_times: mean`, what replaces `values` unless they turn out to be classes.
+    is_missing : marks the rows that are kept only as inputs. Their `values` are placeholders.
     """
 
     name: str
     values: Vector
     texts: tuple[str, ...] | None = None
     has_decimals: bool = False
+    means: Vector | None = None
+    is_missing: Mask | None = None
+
+    def take(self, rows: Ints) -> LabelColumn:
+        """Return the column at these rows."""
+        means, is_missing = _take(self.means, rows), _take(self.is_missing, rows)
+        return replace(self, values=self.values[rows], means=means, is_missing=is_missing)
 
 
 @dataclass(frozen=True)
@@ -102,6 +113,7 @@ class ParsedTable:
     ticks : if the rows have been sorted by time, a rising number for each that skips a value at a break.
     sorted_by : an undeclared column of timestamps that follows the order of the rows, and whether it rises.
     has_final_semicolons : whether the lines of a file end in a number and a semicolon.
+    recordings : if the rows have been sorted by time, the rising number of the recording of each.
     """
 
     features: tuple[FeatureColumn, ...]
@@ -116,6 +128,37 @@ class ParsedTable:
     ticks: Ints | None = None
     sorted_by: tuple[str, bool] | None = None
     has_final_semicolons: bool = False
+    recordings: Ints | None = None
+
+    @property
+    def labels(self) -> tuple[LabelColumn, ...]:
+        """All columns of the target."""
+        return self.label, *self.more_labels
+
+    @property
+    def has_target(self) -> Mask:
+        """Marks the rows in which no label is missing."""
+        gaps = (label.is_missing for label in self.labels if label.is_missing is not None)
+        return ~reduce(np.logical_or, gaps, np.zeros(len(self.label.values), bool))
+
+    def take(self, rows: Ints) -> ParsedTable:
+        """Return the table with these rows, of which those of the main file come first."""
+        main = rows[rows < self.num_main_rows]
+        return replace(
+            self,
+            features=tuple(replace(feature, values=feature.values[rows]) for feature in self.features),
+            label=self.label.take(rows),
+            more_labels=tuple(label.take(rows) for label in self.more_labels),
+            client=self.client and self.client.take(main),
+            num_main_rows=len(main),
+            test_clients=_take(self.test_clients, rows[len(main) :] - self.num_main_rows),
+            ticks=_take(self.ticks, rows),
+            recordings=_take(self.recordings, rows),
+        )
+
+
+def _take(values: npt.NDArray[Any] | None, rows: Ints) -> npt.NDArray[Any] | None:
+    return None if values is None else values[rows]
 
 
 def join_names_for_message(names: Iterable[object]) -> str:
@@ -138,6 +181,8 @@ def find_column(file: TableFile, name: str, key: str) -> int:
             normalize_number_text(column, "point") not in (None, "nan") for column in file.names
         ):
             hint += "; if the file has no header, name its columns in `data.columns`"
+        if len(file.names) == 1 and " " in file.names[0]:
+            hint += SPACES_HINT
         hint += "" if did_you_mean(name, file.names) else file.header_hint
         raise ColumnError(key, f"{file.path} has no column {name!r}{hint}")
     return matches[0]
@@ -155,6 +200,7 @@ class TableParser:
     texts : the names of the columns to tokenize, under the keys `text`, or `prompt` and `response`.
     time : how to sort the rows, if they are a time series.
     is_forecast : whether the labels lie after the inputs, and so may be features too.
+    keeps_unlabeled_rows : whether a row without a label remains, as an input of windows.
     """
 
     files: Sequence[TableFile]
@@ -166,7 +212,11 @@ class TableParser:
     texts: Mapping[str, str] = field(default_factory=dict)
     time: TimeOptions | None = None
     is_forecast: bool = False
+    keeps_unlabeled_rows: bool = False
+    missing_values: Sequence[float | str] | None = None
     _warnings: list[tuple[str, str]] = field(default_factory=list)
+    _likely_codes: dict[float, dict[str, None]] = field(default_factory=dict)
+    _average: Callable[[Vector], Vector] | None = None
 
     def parse(self) -> ParsedTable:
         """Parse all columns of the table. Raise ColumnError or ReadError for the first problem."""
@@ -179,83 +229,162 @@ class TableParser:
             self._warnings += [(option or key, text) for option, text in file.warnings]
         unlabeled = LabelColumn("", np.zeros(sum(file.num_rows for file in self.files)))
         labels = self._parse_labels(label_indices) or [unlabeled]
+        for label in labels:
+            if label.texts is None:
+                self._note_likely_codes(label)
         client = None if client_index is None else self._parse_client_ids(main.column(client_index))
-        time_index = find_column(main, self.time.column, "time") if self.time and self.time.column else None
-        taken = {*label_indices, client_index, time_index}
-        if isinstance(self.features, tuple):
-            taken = {client_index} if self.is_forecast else {*label_indices, client_index}
-        elif self.is_forecast and taken >= set(range(len(main.names))):
-            taken = {client_index, time_index}
-        features, dropped = (self._read_text_columns if self.texts else self._select_features)(taken)
-        for index in {*label_indices, time_index}:
-            if index is not None:
-                dropped.pop(main.names[index], None)
+        options = self.time or TimeOptions()
+        time_indices = [find_column(main, name, "time") for name in options.columns]
+        recording_index = None if options.recording is None else find_column(main, options.recording, "recording")
+        order = self.time and self._order_rows(options, time_indices, recording_index, client)
+        if order is not None and options.repeated == "mean":
+            self._average = order.average
+            labels = [_average_label(label, order) for label in labels]
+        features, dropped = self._parse_inputs(label_indices, client_index, {*time_indices, recording_index})
+        self._warn_about_likely_codes()
         sorted_by = None
-        if time_index is None:
+        if not time_indices:
             numbers = {feature.name for feature in features if feature.categories is None or self.texts}
             others = [index for index in range(len(main.names)) if index not in (*label_indices, client_index)]
-            sorted_by = find_time_column(main, others, numbers, None if client is None else client.values)
-        keep = self._select_complete_rows(features, labels, client)
-        num_main_rows = int(keep[: main.num_rows].sum())
-        rows, ticks = np.flatnonzero(keep), None
-        if self.time is not None:
-            ticks = self._number_rows(self.time, time_index, client)
-            rows = rows[np.argsort(ticks[rows])]
-            ticks = ticks[rows]
-        test_rows = rows[num_main_rows:] - main.num_rows
-        test_clients = None if client is None else self._find_clients_of_test_rows(client, test_rows)
-        if ticks is not None or not keep.all():
-            features = [replace(feature, values=feature.values[rows]) for feature in features]
-            labels = [replace(label, values=label.values[rows]) for label in labels]
-            client = None if client is None else replace(client, values=client.values[rows[:num_main_rows]])
-        label, *more = labels
-        if not self.is_forecast:
-            self._check_one_hot_label(label, features)
-        kept = () if keep.all() else tuple(np.split(keep, [main.num_rows])[: len(self.files)])
-        return ParsedTable(
-            tuple(features),
-            label,
-            client,
-            num_main_rows,
-            dropped,
-            tuple(self._warnings),
-            test_clients,
-            kept,
-            tuple(more),
-            ticks,
-            sorted_by,
-            any(file.has_final_semicolons for file in self.files),
+            owners = None if client is None else client.values
+            sorted_by = find_time_column(main, others, numbers, owners if order is None else order.recordings)
+        keep = self._select_complete_rows(features, labels, client, order)
+        if self.keeps_unlabeled_rows:
+            labels = [_mark_missing_labels(label, keep) for label in labels]
+        table = ParsedTable(
+            features=tuple(features),
+            label=labels[0],
+            more_labels=tuple(labels[1:]),
+            client=client,
+            num_main_rows=main.num_rows,
+            dropped_columns=dropped,
+            warnings=(),
+            test_clients=None if client is None else self._find_clients_of_test_rows(client),
+            kept=() if keep.all() else tuple(np.split(keep, [main.num_rows])[: len(self.files)]),
+            sorted_by=sorted_by,
+            has_final_semicolons=any(file.has_final_semicolons for file in self.files),
         )
+        rows = np.flatnonzero(keep)
+        if order is not None:
+            table = replace(table, ticks=order.ticks, recordings=order.recordings)
+            table = table.take(rows[np.argsort(order.ticks[rows])])
+        elif not keep.all():
+            table = table.take(rows)
+        if not self.is_forecast:
+            self._check_one_hot_label(table.label, table.features)
+        return replace(table, warnings=tuple(self._warnings))
 
-    def _number_rows(self, options: TimeOptions, index: int | None, client: LabelColumn | None) -> Ints:
-        """Return each row's tick. A client's rows in the test file are a recording of their own."""
+    def _parse_inputs(
+        self, labels: Sequence[int], client: int | None, ordering: set[int | None]
+    ) -> tuple[list[FeatureColumn], dict[str, str]]:
+        """Return the features or texts and the unused columns, given the indices of the columns with other roles."""
+        names = self.files[0].names
+        taken = {*labels, client, *ordering}
+        if isinstance(self.features, tuple):
+            taken = {client} if self.is_forecast else {*labels, client}
+        elif self.is_forecast and taken >= set(range(len(names))):
+            taken = {client, *ordering}
+        features, dropped = (self._read_text_columns if self.texts else self._select_features)(taken)
+        for index in {*labels, *ordering}:
+            if index is not None:
+                dropped.pop(names[index], None)
+        return features, dropped
+
+    def _order_rows(
+        self, options: TimeOptions, indices: Sequence[int], recording: int | None, client: LabelColumn | None
+    ) -> RowOrder:
+        """Sort the rows by time. A device's rows in the test file are a recording of their own."""
+        devices = self._number_devices(client, recording)
+        is_test = np.arange(len(devices)) >= self.files[0].num_rows
+        recordings = devices + is_test * (devices.max() + 1)
+        if not indices:
+            return order_rows(None, recordings, options)
+        from fedsim.tabular.times import TimeError
+
+        columns = [self._read_train_and_test_column(index) for index in indices]
+        locate = self._describe_row_location
+        try:
+            times, doubt = read_times(columns, options.format, recordings, locate)
+        except TimeError as error:
+            raise ColumnError("time", str(error)) from None
+        order = order_rows(times, recordings, options)
+        self._check_repeats(order, options, columns, doubt)
+        if doubt is not None:
+            self._warnings.append(("time", doubt))
+        if is_test.any():
+            latest = np.full(devices.max() + 1, -np.inf)
+            np.maximum.at(latest, devices[~is_test], times[~is_test])
+            if len(early := np.flatnonzero(is_test & (times <= latest[devices]))):
+                problem = f"{len(early):,} test rows, first {locate(int(early[0]))}, are no later than training rows"
+                self._warnings.append(("test_path", f"{problem}; remove them, unless they are another recording"))
+        return order
+
+    def _number_devices(self, client: LabelColumn | None, recording: int | None) -> Ints:
+        """Number the rows of both files by their client and their value in the column `recording`."""
         main = self.files[0]
         ids = np.zeros(sum(file.num_rows for file in self.files))
         if client is not None and len(self.files) > 1 and find_matching_columns(self.files[1].names, client.name):
-            both = self._read_train_and_test_column(find_column(main, client.name, "client"))
-            ids = replace(self, _warnings=[])._parse_client_ids(both).values
+            ids = self._read_ids(find_column(main, client.name, "client"))
         elif client is not None:
             ids[: main.num_rows] = client.values + 1
         # Rows without a client are dropped later, and must not count as repeats of each other.
         owners = np.where(np.isnan(ids), ids.size + 1 + np.arange(ids.size), ids).astype(np.int64)
-        is_test = np.arange(ids.size) >= main.num_rows
-        recordings = owners + is_test * (owners.max() + 1)
-        column = None if index is None else self._read_train_and_test_column(index)
-        locate = self._describe_row_location
-        try:
-            times = np.zeros(ids.size) if column is None else read_times(column, options.format, locate)
-            ticks = number_rows_by_time(column, times, recordings, options, locate)
-        except TimeError as error:
-            raise ColumnError("time", str(error)) from None
-        if column is not None and is_test.any():
-            latest = np.full(owners.max() + 1, -np.inf)
-            np.maximum.at(latest, owners[~is_test], times[~is_test])
-            if len(early := np.flatnonzero(is_test & (times <= latest[owners]))):
-                problem = f"{len(early):,} test rows, first {locate(int(early[0]))}, are no later than training rows"
-                self._warnings.append(("test_path", f"{problem}; remove them, unless they are another recording"))
-        return ticks
+        if recording is None:
+            return owners
+        names = np.where(np.isnan(ids), 0, self._read_ids(recording))
+        if len(rows := np.flatnonzero(np.isnan(names))):
+            problem = f"has {len(rows):,} missing values, the first in {self._describe_row_location(int(rows[0]))}"
+            raise ColumnError("recording", f"the column {main.names[recording]!r} {problem}; fill them")
+        return number_combinations(owners, names.astype(np.int64))
 
-    def _find_clients_of_test_rows(self, client: LabelColumn, rows: Ints) -> Vector | None:
+    def _read_ids(self, index: int) -> Vector:
+        # The files are parsed together, because the whole column decides whether 007 is a number or text.
+        return replace(self, _warnings=[])._parse_client_ids(self._read_train_and_test_column(index)).values
+
+    def _check_repeats(
+        self, order: RowOrder, options: TimeOptions, columns: Sequence[TableColumn], doubt: str | None
+    ) -> None:
+        repeats = np.flatnonzero(~order.is_kept)
+        if not len(repeats):
+            return
+        one, other = np.flatnonzero(order.ticks == order.ticks[repeats[0]])[:2].tolist()
+        locate = self._describe_row_location
+        problem = (
+            f"a time is repeated in {len(repeats):,} of {len(order.ticks):,} rows: {quote_time(columns, other)} in "
+            f"{locate(other)} is also in {locate(one)}"
+        )
+        advice = (
+            "if the rows come from several devices, name their column in `data.client` or `data.recording`; if the "
+            "time has further columns, list them all in `data.time`"
+        )
+        if doubt is not None:
+            advice += "; if it is misread, set `data.time_format`"
+        if options.repeated == "error":
+            raise ColumnError("time", f"{problem}; set `data.repeated_times` to first, last or mean; {advice}")
+        # Clocks that are set back repeat far fewer.
+        if len(repeats) > len(order.ticks) / 3:
+            self._warnings.append(("repeated_times", f"{problem}; {advice}"))
+
+    def _read_values(self, index: int) -> TableColumn:
+        return self._blank_codes(self._read_train_and_test_column(index))
+
+    def _blank_codes(self, column: TableColumn) -> TableColumn:
+        return blank_codes(column, self.missing_values) if self.missing_values else column
+
+    def _note_likely_codes(self, column: TableColumn | LabelColumn) -> None:
+        if self.missing_values is None or len(self.missing_values):
+            for code in find_likely_codes(column.values):
+                self._likely_codes.setdefault(code, {})[repr(column.name)] = None
+
+    def _warn_about_likely_codes(self) -> None:
+        for code, names in list(self._likely_codes.items())[:MAX_LISTED_NAMES]:
+            problem = f"{code:.15g} recurs far outside all other values of {join_names_for_message(names)}"
+            advice = f"if it marks a missing reading, list it, as in `missing_values: [{code:.15g}]`"
+            if self.missing_values is None:
+                advice += "; `missing_values: []` says that there are no such codes"
+            self._warnings.append(("missing_values", f"{problem}; {advice}"))
+
+    def _find_clients_of_test_rows(self, client: LabelColumn) -> Vector | None:
         main, *others = self.files
         if (
             not others
@@ -263,11 +392,9 @@ class TableParser:
             or not get_behaviors().scores_own_test_examples
         ):
             return None
-        # The files are parsed together, because the whole column decides whether 007 is a number or text.
-        column = self._read_train_and_test_column(find_column(main, client.name, "client"))
-        ids, test_ids = np.split(replace(self, _warnings=[])._parse_client_ids(column).values, [main.num_rows])
+        ids, test_ids = np.split(self._read_ids(find_column(main, client.name, "client")), [main.num_rows])
         known = dict(zip(ids.tolist(), client.values.tolist(), strict=True))
-        return np.array([known.get(test_id, -1.0) for test_id in test_ids[rows].tolist()])
+        return np.array([known.get(test_id, -1.0) for test_id in test_ids.tolist()])
 
     def _read_train_and_test_column(self, index: int) -> TableColumn:
         """Return the values of one table column: the rows of the training file, then those of the test file."""
@@ -312,14 +439,14 @@ class TableParser:
                 if index not in others:
                     raise ColumnError(key, f"{name} is already used as the label, the client id or a feature")
                 others.remove(index)
-                features.append(self._parse_feature(self._read_train_and_test_column(index), key))
+                features.append(self._parse_feature(self._read_values(index), key))
             return features, {main.names[index]: "not among `features`" for index in others}
         features = []
         dropped: dict[str, str] = {}
         for index in others:
             name = main.names[index]
             find_column(main, name, "path")  # Rejects a name that occurs twice.
-            column = main.column(index)
+            column = self._blank_codes(main.column(index))
             if not column.is_text.any() and np.isnan(column.values).all():
                 dropped |= {} if name.startswith(UNNAMED_COLUMN_PREFIX) else {name: "empty"}
             elif name.startswith(UNNAMED_COLUMN_PREFIX):
@@ -330,9 +457,7 @@ class TableParser:
                 dropped[name] = f"text, as {_quote_cell_for_message(column, int(column.is_text.argmax()))}"
             else:
                 features.append(
-                    self._parse_feature(
-                        column if len(self.files) == 1 else self._read_train_and_test_column(index), "path"
-                    )
+                    self._parse_feature(column if len(self.files) == 1 else self._read_values(index), "path")
                 )
         advice = "to one-hot encode text columns, set `features: all` or list them in `features`"
         if not features:
@@ -355,7 +480,7 @@ class TableParser:
         share = len(rows) / (len(rows) + np.count_nonzero(~np.isnan(column.values)))
         # Codes such as ticket numbers mix numbers with many different texts.
         if share < 0.1 or (share < 0.5 and len(set(column.cells.take(rows.tolist()))) <= 3):
-            return f"holds numbers, but also text, first {first}; correct or empty the cell"
+            return f"holds numbers, but also text, first {first}; correct or empty the cell, add it to `missing_values`"
         return None
 
     def _parse_feature(self, column: TableColumn, key: str) -> FeatureColumn:
@@ -392,13 +517,16 @@ class TableParser:
             raise ColumnError(key, f"the column {column.name!r} of {self.files[0].path} holds {PRECISION_LOSS_MESSAGE}")
         if _is_row_id_column(column.name, column.values[: self.files[0].num_rows]):
             self._warn_about_row_id_feature(column.name)
+        self._note_likely_codes(column)
+        if self._average is not None:
+            values = self._average(column.values).astype(np.float32)
         return FeatureColumn(column.name, values)
 
     def _warn_about_row_id_feature(self, name: str) -> None:
         self._warnings.append(("features", f"the feature {name!r} looks like a row id; list `features` without it"))
 
     def _parse_labels(self, indices: Sequence[int]) -> list[LabelColumn]:
-        columns = [self._read_train_and_test_column(index) for index in indices]
+        columns = [self._read_values(index) for index in indices]
         if len(columns) < 2:
             return list(map(self._parse_label, columns))
         if len(set(indices)) < len(indices):
@@ -443,7 +571,7 @@ class TableParser:
             cell = _quote_cell_for_message(column, row)
             problem = f"the column {column.name!r} holds numbers, but also {cell} in {self._describe_row_location(row)}"
             if not has_few_distinct_values(len(classes), len(codes)):
-                raise ColumnError("label", f"{problem}; correct the cell")
+                raise ColumnError("label", f"{problem}; correct the cell, or add it to `missing_values`")
             self._warnings.append(("label", f"{problem}, so each value is a class"))
         if has_mostly_distinct_values(len(classes), len(codes)):
             problem = f"the column {column.name!r} has {len(classes):,} different texts in {len(codes):,} rows"
@@ -498,34 +626,40 @@ class TableParser:
             self._warnings.append((key, f"{message}: {join_names_for_message(alike)}; {advice}"))
 
     def _select_complete_rows(
-        self, features: Sequence[FeatureColumn], labels: Sequence[LabelColumn], client: LabelColumn | None
+        self,
+        features: Sequence[FeatureColumn],
+        labels: Sequence[LabelColumn],
+        client: LabelColumn | None,
+        order: RowOrder | None,
     ) -> Mask:
         """Return a mask of the table rows to keep, after applying the scenario's policy for missing values.
 
         The option `data.missing` sets the policy. Missing features can be imputed, but labels and client ids cannot.
         """
         columns: list[tuple[str, FeatureColumn | LabelColumn]] = [
-            *(("label", label) for label in labels),
+            *(("label", label) for label in labels if not self.keeps_unlabeled_rows),
             *([("client", client)] if client else []),
         ]
         if self.texts:
             columns += zip(self.texts, features, strict=True)
         elif self.missing != "impute":
             columns += [("missing", feature) for feature in features]
-        keep = np.ones(len(labels[0].values), bool)
+        keep = np.ones(len(labels[0].values), bool) if order is None else order.is_kept.copy()
+        count = keep.sum()
         for key, column in columns:
-            rows = np.flatnonzero(np.isnan(column.values))
+            rows = np.flatnonzero(np.isnan(column.values) & keep[: len(column.values)])
             if len(rows) and self.missing == "error":
                 problem = f"has {len(rows):,} missing values, the first in {self._describe_row_location(int(rows[0]))}"
-                advice = "`data.missing: drop`" + (" or `data.missing: impute`" if key == "missing" else "")
+                can_impute = key == "missing" or (key == "label" and self.is_forecast)
+                advice = "`data.missing: drop`" + (" or `data.missing: impute`" if can_impute else "")
                 raise ColumnError(key, f"the column {column.name!r} {problem}; fill them, or set {advice}")
             keep[rows] = False
         for file, file_mask in zip(self.files, np.split(keep, [self.files[0].num_rows]), strict=False):
             if not file_mask.any():
                 raise ColumnError("missing", f"every row of {file.path} has a missing value, so no row is left")
-        if not keep.all():
+        if lost := count - keep.sum():
             what = "a missing value" if self.missing == "drop" or self.texts else "a missing label or client"
-            self._warnings.append(("missing", f"{(~keep).sum():,} of {len(keep):,} rows have {what} and are dropped"))
+            self._warnings.append(("missing", f"{lost:,} of {count:,} rows have {what} and are dropped"))
         return keep
 
     def _check_one_hot_label(self, label: LabelColumn, features: Sequence[FeatureColumn]) -> None:
@@ -539,6 +673,27 @@ class TableParser:
             names = join_names_for_message([repr(feature.name) for feature in others])
             problem = f"{label.name!r} and the features {names} are one-hot targets"
             self._warnings.append(("label", f"{problem}, so the features reveal the label; use one column of classes"))
+
+
+def _average_label(label: LabelColumn, order: RowOrder) -> LabelColumn:
+    """Give the rows of one time their first label that is not missing, and the mean if the labels are numbers."""
+    rows = np.flatnonzero(~np.isnan(label.values))
+    ticks, positions = np.unique(order.ticks[rows], return_index=True)
+    firsts = np.full(order.ticks.max() + 1, np.nan)
+    firsts[ticks] = label.values[rows[positions]]
+    return replace(label, values=firsts[order.ticks], means=None if label.texts else order.average(label.values))
+
+
+def _mark_missing_labels(label: LabelColumn, keep: Mask) -> LabelColumn:
+    is_missing = np.isnan(label.values)
+    if not is_missing.any():
+        return label
+    present = label.values[keep & ~is_missing]
+    if not len(present):
+        raise ColumnError("label", f"the column {label.name!r} has only missing values; choose another column")
+    # A placeholder that occurs anyway adds no class.
+    means = None if label.means is None else np.where(is_missing, present[0], label.means)
+    return replace(label, values=np.where(is_missing, present[0], label.values), means=means, is_missing=is_missing)
 
 
 def has_few_distinct_values(num_distinct: int, num_rows: int) -> bool:

@@ -12,6 +12,8 @@ import numpy.typing as npt
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.table_columns import ColumnError, FeatureColumn, Ints
 
+Fill = float | str | None
+
 
 @dataclass(frozen=True)
 class ColumnEncoding:
@@ -25,7 +27,7 @@ class ColumnEncoding:
 
     column: str
     categories: tuple[str, ...] | None
-    fill: float | str | None
+    fill: Fill
 
 
 @dataclass(frozen=True)
@@ -52,38 +54,55 @@ class EncodedTable(Partitioned):
             **self.details,
         }
 
+    def describe_forecast(self) -> dict[str, Any] | None:
+        """Return the scores of repeating the last value, and whether the model sees it. None unless it forecasts."""
+        if "last_value" not in self.details:
+            return None
+        labels = {self.label} if isinstance(self.label, str) else set(self.label)
+        sees_label = labels <= {encoding.column for encoding in self.encodings}
+        return {"last_value": self.details["last_value"], "sees_label": sees_label}
 
-def encode_features(
-    features: Sequence[FeatureColumn], train: Ints, *, impute: bool
-) -> tuple[npt.NDArray[np.float32], tuple[ColumnEncoding, ...]]:
-    """Impute and one-hot encode a table's columns. Return the feature matrix, and the encodings fitted on `train`.
 
-    A category that does not occur in the training rows is encoded as all zeros.
+def compute_fill(feature: FeatureColumn, rows: Ints) -> Fill:
+    """Return the median or the most frequent category of these rows, or None if all are missing."""
+    values = feature.values[rows]
+    values = values[~np.isnan(values)]
+    if not len(values):
+        return None
+    if feature.categories is None:
+        return float(np.median(values))
+    return feature.categories[np.bincount(values.astype(np.int64)).argmax()]
 
-    Raises
-    ------
-    ColumnError : a column has no value in the training rows.
-    """
-    inputs: list[npt.NDArray[Any]] = []
+
+def fit_encodings(features: Sequence[FeatureColumn], train: Ints, *, impute: bool) -> tuple[ColumnEncoding, ...]:
+    """Return each column's categories and fill in the rows `train`. Raise ColumnError if it has no value there."""
     encodings = []
-    train = np.sort(train)  # Reading a long column in order is several times faster.
+    # Reading a long column in order is several times faster.
+    train = np.sort(train)
     for feature in features:
-        values, fitted = feature.values, feature.values[train]
+        fitted = feature.values[train]
         fitted = fitted[~np.isnan(fitted)]
         if not len(fitted):
             message = f"the column {feature.name!r} has no value in the training rows; list `features` without it"
             raise ColumnError("missing", message)
-        if feature.categories is None:
-            median = float(np.median(fitted)) if impute else None
-            inputs.append(values if median is None else np.where(np.isnan(values), median, values))
-            encodings.append(ColumnEncoding(feature.name, None, median))
-        else:
-            seen, counts = np.unique(fitted.astype(np.int64), return_counts=True)
-            most_frequent = seen[counts.argmax()]
-            inputs.extend(np.where(np.isnan(values), most_frequent, values) == seen[:, None])
-            categories = tuple(feature.categories[index] for index in seen)
-            encodings.append(
-                ColumnEncoding(feature.name, categories, feature.categories[most_frequent] if impute else None)
-            )
+        categories = None
+        if feature.categories is not None:
+            categories = tuple(feature.categories[index] for index in np.unique(fitted.astype(np.int64)))
+        encodings.append(ColumnEncoding(feature.name, categories, compute_fill(feature, train) if impute else None))
+    return tuple(encodings)
+
+
+def apply_encodings(features: Sequence[FeatureColumn], encodings: Sequence[ColumnEncoding]) -> npt.NDArray[np.float32]:
+    """Return the matrix of inputs. Categories are matched by name, and an unknown one is encoded as all zeros."""
+    inputs: list[npt.NDArray[Any]] = []
+    for feature, encoding in zip(features, encodings, strict=True):
+        values = feature.values
+        if encoding.categories is None:
+            inputs.append(values if encoding.fill is None else np.where(np.isnan(values), encoding.fill, values))
+            continue
+        codes = {name: code for code, name in enumerate(feature.categories or ())}
+        for name in encoding.categories:
+            matches = values == codes.get(name, -1)
+            inputs.append(matches | np.isnan(values) if name == encoding.fill else matches)
     # Column-major, like the array of a pandas frame. The memory layout can change the last bit of a result.
-    return np.array(inputs, np.float32).T, tuple(encodings)
+    return np.array(inputs, np.float32).T

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
+from itertools import compress
 from typing import Any
 
 import numpy as np
@@ -16,22 +18,44 @@ from fedsim.data.reading.arrays import partition_arrays
 from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
 from fedsim.data.reading.legacy_table_reader import read_table_as_in_version_0_2
 from fedsim.data.reading.normalization import normalize_data
-from fedsim.data.reading.table_columns import ColumnError, LabelColumn, ParsedTable, has_few_distinct_values
-from fedsim.data.reading.table_encoding import EncodedTable, encode_features
+from fedsim.data.reading.table_columns import (
+    ColumnError,
+    FeatureColumn,
+    Ints,
+    LabelColumn,
+    ParsedTable,
+    has_few_distinct_values,
+    join_names_for_message,
+)
+from fedsim.data.reading.table_encoding import EncodedTable, apply_encodings, compute_fill, fit_encodings
+from fedsim.data.reading.table_gaps import fill_gaps, fit_client_fills
 from fedsim.data.reading.table_options import TableOptions
+from fedsim.data.reading.table_order import number_combinations
 from fedsim.data.reading.table_parsing import (
+    carries_readings,
     find_client_column,
     is_forecast,
+    is_series,
     list_labels,
     list_named_features,
     parse_table,
     uncache_if_large,
 )
-from fedsim.data.reading.table_scaling import Array, list_test_rows, standardize_rows
+from fedsim.data.reading.table_scaling import (
+    Array,
+    apply_scale,
+    find_owners,
+    fit_scale,
+    list_test_rows,
+    list_training_rows,
+    require_owned_test_rows,
+)
 from fedsim.data.reading.table_texts import attach_text_columns
 from fedsim.data.reading.table_windows import WindowCutter
 from fedsim.data.reading.targets import KEPT
 from fedsim.data.reading.validation_set import replace_test_set_with_validation_set
+
+log = logging.getLogger(__name__)
 
 
 def load_table(
@@ -42,19 +66,19 @@ def load_table(
         return _load_as_release_0_2(config, seed, folder)
     table = parse_table(config, folder)
     uncache_if_large(table)
-    split = split_rows(config, table, seed, folder, answers)
-    if validation is not None:
-        # Feature noise must not reach the row numbers.
-        held_out = replace_test_set_with_validation_set(replace(split, shift=None), validation, seed)
-        split = replace(held_out, shift=split.shift)
+    table, split = split_table(config, table, seed, folder, answers, validation)
     ids = None if find_client_column(config, folder) is None else split.names_of_clients
     if config.text_columns:
         columns = dict(zip(config.text_columns, table.features, strict=True))
         return attach_text_columns(split, columns, table.label.name, ids, config.max_length)
-    x, encodings = encode_features(table.features, split.order, impute=config.missing == "impute")
-    names = tuple(column.name for column in (table.label, *table.more_labels))
+    encodings = fit_encodings(table.features, split.order, impute=config.missing == "impute")
+    features, details = table.features, {}
+    if carries_readings(config):
+        features, details["client_fills"] = _fill_gaps(config, table, split, features)
+    x = apply_encodings(features, encodings)
+    names = tuple(column.name for column in table.labels)
     label = names if table.more_labels else names[0]
-    encoded = EncodedTable(**vars(split), label=label, encodings=encodings, client_ids=ids)
+    encoded = EncodedTable(**vars(split), label=label, encodings=encodings, client_ids=ids, details=details)
     if config.window is not None or config.scale_label or config.normalise == "client":
         return _scale_and_cut(config, encoded, table, np.ascontiguousarray(x))
     assert split.test is not None, "`partition_arrays` always holds out a test set"
@@ -71,47 +95,126 @@ def _scale_and_cut(config: TableOptions, split: EncodedTable, table: ParsedTable
     test_rows = list_test_rows(split)
     y: Array = np.resize(split.y, (len(x), *split.target_shape))
     y[test_rows] = split.test.y
-    details: dict[str, Any] = {"divide_by": config.divide_by or 1.0}
+    if not table.has_target.all():
+        _fill_labels(config, table, split, y.reshape(len(y), -1))
+    details = split.details | {"divide_by": config.divide_by or 1.0}
     x /= np.float32(details["divide_by"])
+    owners, training_rows = find_owners(split, len(x)), list_training_rows(split)
+    if config.normalise == "client":
+        require_owned_test_rows(split, owners)
     if config.normalise is not None:
-        details |= standardize_rows(x, split, config.normalise)
+        details |= fit_scale(x, training_rows, config.normalise)
+        apply_scale(x, details, owners)
     if config.scale_label:
         how = "client" if config.normalise == "client" else "channel"
-        details["label_scale"] = standardize_rows(y.reshape(len(y), -1), split, how)
+        labels, has_target = y.reshape(len(y), -1), table.has_target
+        details["label_scale"] = fit_scale(labels, [rows[has_target[rows]] for rows in training_rows], how)
+        apply_scale(labels, details["label_scale"], owners)
     split = replace(split, details=details)
     for array in (x, y):
         array.setflags(write=False)
-    if (cutter := create_cutter(config)) is not None and table.ticks is not None:
-        return cutter.cut(split, table.ticks, x, y)
+    if (cutter := create_cutter(config, table)) is not None:
+        return cutter.cut(split, x, y)
     main = slice(table.num_main_rows)
     return replace(split, x=x[main], y=y[main], test=Examples(x[test_rows], y[test_rows]))
 
 
-def create_cutter(config: TableOptions) -> WindowCutter | None:
+def _fill_gaps(
+    config: TableOptions, table: ParsedTable, split: Partitioned, columns: tuple[FeatureColumn, ...]
+) -> tuple[tuple[FeatureColumn, ...], dict[str, Any]]:
+    """Return the filled columns, and each client's fill by column."""
+    recordings, training_rows = _number_recordings(config, table), list_training_rows(split)
+    owners = find_owners(split, len(recordings))
+    fills = {column.name: fit_client_fills(column, training_rows) for column in columns}
+    return tuple(fill_gaps(column, recordings, owners, fills[column.name]) for column in columns), fills
+
+
+def _fill_labels(config: TableOptions, table: ParsedTable, split: Partitioned, y: Array) -> None:
+    """Fill the labels (rows, columns) like features. Only the forecast that repeats the last value reads these."""
+    classes = tuple(map(str, range(split.num_classes))) or None
+    for label, values in zip(table.labels, y.T, strict=True):
+        if label.is_missing is not None:
+            column = FeatureColumn(label.name, np.where(label.is_missing, np.nan, values), classes)
+            (filled,), _ = _fill_gaps(config, table, split, (column,))
+            values[:] = np.nan_to_num(filled.values, nan=float(compute_fill(column, split.order) or 0))
+
+
+def create_cutter(config: TableOptions, table: ParsedTable) -> WindowCutter | None:
     """Return what cuts the windows, or None if each row is an example."""
-    return None if config.window is None else WindowCutter(config.window, config.stride, config.horizon)
+    if config.window is None or table.ticks is None:
+        return None
+    return WindowCutter(config.window, config.stride, config.horizon, table.ticks, table.has_target)
 
 
 def splits_by_time(config: TableOptions) -> bool:
     """Return whether the table's held-out rows are the latest ones."""
-    return config.split_by == "time" or (config.split_by is None and bool(config.time or config.window))
+    return config.split_by == "time" or (config.split_by is None and is_series(config))
+
+
+def split_table(
+    config: TableOptions, table: ParsedTable, seed: int, folder: str, answers: str | None, validation: float | None
+) -> tuple[ParsedTable, Partitioned]:
+    """Return the table without the clients that `short_clients` drops, and the split of its rows."""
+    split = split_rows(config, table, seed, folder, answers)
+    if validation is not None:
+        # Feature noise must not reach the row numbers.
+        held_out = replace_test_set_with_validation_set(replace(split, shift=None), validation, seed)
+        split = replace(held_out, shift=split.shift)
+    cutter = create_cutter(config, table)
+    if cutter is None or config.short_clients != "drop" or not (is_short := cutter.mark_short_clients(split)).any():
+        return table, split
+    if is_short.all():
+        advice = "shorten the window, or set `data.max_step` if the rows are unevenly spaced"
+        raise ColumnError("window", f"no client has {cutter.span} training rows without a break; {advice}")
+    if table.client is None or config.clients is not None:
+        advice = "remove `clients`" if table.client else "lower `clients`, or shorten the window"
+        raise ColumnError("short_clients", f"cannot drop clients, because `clients` fixes their number; {advice}")
+    if validation is not None:
+        names = join_names_for_message(map(repr, compress(split.names_of_clients or (), is_short)))
+        log.warning("data.short_clients: warning: left out, with no training window besides `validation`: %s", names)
+    ids = np.full(len(table.label.values), -1.0)
+    ids[: table.num_main_rows] = table.client.values
+    if table.test_clients is not None:
+        ids[table.num_main_rows :] = table.test_clients
+    kept = np.flatnonzero(~np.isin(ids, np.unique(table.client.values)[is_short]))
+    return split_table(config, table.take(kept), seed, folder, answers, validation)
+
+
+def _deal_stretches(config: TableOptions, table: ParsedTable) -> Ints | None:
+    """Return the client of each row of a log without client IDs. Recordings stay whole if there are enough."""
+    if table.client is not None or table.recordings is None or config.window is None or config.clients is None:
+        return None
+    names, units = np.unique(table.recordings[: table.num_main_rows], return_inverse=True)
+    if len(names) < config.clients:
+        units = np.arange(table.num_main_rows)
+    return units * config.clients // int(units[-1] + 1)
+
+
+def _number_recordings(config: TableOptions, table: ParsedTable) -> Ints:
+    """Return each row's recording. One that several clients share counts as one for each."""
+    assert table.recordings is not None
+    owners = _deal_stretches(config, table)
+    if owners is None:
+        return table.recordings
+    return number_combinations(table.recordings, np.pad(owners, (0, len(table.recordings) - len(owners))))
 
 
 def split_rows(config: TableOptions, table: ParsedTable, seed: int, folder: str, answers: str | None) -> Partitioned:
     """Split the table's rows into a test set and the clients' training sets. The features are encoded later."""
     label, main = table.label, table.num_main_rows
-    rows, y, texts = np.arange(len(label.values))[:, None], label.values, None
+    rows, texts = np.arange(len(label.values))[:, None], None
     if label.texts is not None:
-        texts = np.array(label.texts)[np.unique(y).astype(np.int64)]
-    if table.more_labels:
-        y = np.column_stack([y, *(column.values for column in table.more_labels)])
+        texts = np.array(label.texts)[np.unique(label.values).astype(np.int64)]
+    is_regression = predicts_numbers(config, table, answers)
+    columns = [_choose_labels(column, answers, is_regression=is_regression) for column in table.labels]
+    y = np.column_stack(columns) if table.more_labels else columns[0]
     arrays: dict[str, Any] = {"x": rows[:main], "y": y[:main]}
     arrays |= zip((KEPT, f"{KEPT}_test"), table.kept, strict=False)
     if config.test_path is not None:
         arrays |= {"x_test": rows[main:], "y_test": y[main:]}
     client = find_client_column(config, folder)
-    if client is None and config.window is not None and config.clients is not None:
-        arrays[CLIENT_ID_ARRAY] = np.arange(main) * config.clients // main
+    if (stretches := _deal_stretches(config, table)) is not None:
+        arrays[CLIENT_ID_ARRAY] = stretches
     for suffix, ids in (("", table.client and table.client.values), ("_test", table.test_clients)):
         if ids is not None and client is not None:
             arrays[CLIENT_ID_ARRAY + suffix] = ids
@@ -119,15 +222,24 @@ def split_rows(config: TableOptions, table: ParsedTable, seed: int, folder: str,
             # The id -1 marks a domain that only the test file has.
             names = np.array([*(table.client.texts or ()), "other"])
             arrays[f"{config.partition.id_column}{suffix}"] = names[np.asarray(ids, np.int64)]
-    is_regression = predicts_numbers(config, table, answers)
     if config.label is None and config.client is None and getattr(config.partition, "needs_class_labels", False):
         advice = "use iid or quantity, or name a `client` column"
         raise ScenarioError(f"data.partition.kind: {config.partition.kind} needs a `label` column; {advice}")
-    split = _partition_rows(config, arrays, seed, folder, is_regression=is_regression, class_names=texts, divisor=1.0)
+    recordings = _number_recordings(config, table)[:main] if config.recording else None
+    split = _partition_rows(
+        config, arrays, seed, folder, is_regression=is_regression, class_names=texts, divisor=1.0, recordings=recordings
+    )
     if client is None or table.client is None or table.client.texts is None:
         return split
     client_names = tuple(table.client.texts[int(index)] for index in np.unique(table.client.values))
     return replace(split, names_of_clients=client_names)
+
+
+def _choose_labels(label: LabelColumn, answers: str | None, *, is_regression: bool) -> Array:
+    # The mean of two classes is no class.
+    if label.means is not None and (is_regression or answers == "numbers" or _is_regression(label, answers)):
+        return label.means
+    return label.values
 
 
 def _partition_rows(

@@ -14,6 +14,7 @@ from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.normalization import ChannelStatistics
 from fedsim.data.reading.table_columns import LabelValue, MissingValuePolicy
+from fedsim.data.reading.table_order import RepeatedTimes
 from fedsim.data.time_split import SplitBy
 from fedsim.tabular.numbers import DecimalMark
 
@@ -55,7 +56,10 @@ class TableOptions(DatasetConfig):
     clients, each client is evaluated on its own rows."""
     missing: MissingValuePolicy = field(default="error", metadata=ADDED_LATER)
     """What to do with empty cells and `?`: stop with an error, drop the row, or impute the median or the most frequent
-    category."""
+    category. With `window`, `impute` carries the last reading forward, and a filled value is never a target."""
+    missing_values: tuple[float | str, ...] | None = field(default=None, metadata=ADDED_LATER)
+    """Codes that mean a missing feature or label, such as `[-200, ERR]`. `[]` turns off the warning about likely
+    codes."""
     rename_labels: Mapping[str, LabelValue] | None = field(default=None, metadata=ADDED_LATER)
     """Replacements for label values, e.g. {">50K.": ">50K"}. Values with the same replacement become one class."""
     columns: tuple[str, ...] = field(default=(), metadata=ADDED_LATER)
@@ -85,13 +89,25 @@ class TableOptions(DatasetConfig):
     max_length: Annotated[int, Ge(2)] | None = field(default=None, metadata=ADDED_LATER)
     """The maximum number of tokens in a text, or in a prompt with its response. The default is the model's limit."""
 
-    time: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
-    """The column of dates or numbers by which each client's rows are sorted. It is no feature by default."""
+    time: Annotated[str, MinLen(1)] | Annotated[tuple[str, ...], MinLen(1)] | None = field(
+        default=None, metadata=ADDED_LATER
+    )
+    """The column of dates or numbers by which each client's rows are sorted, or a list such as `[date, time]` or
+    `[year, month, day, hour]`. They are no features by default."""
     time_format: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
-    """The format of `time` in the codes of `strptime`, such as "%d/%m/%Y", if it is ambiguous or unusual."""
+    """The format of `time` in the codes of `strptime`, such as "%d/%m/%Y", if it is ambiguous or unusual. Spaces
+    separate several columns. `number` reads plain numbers."""
+    repeated_times: RepeatedTimes = field(default="error", metadata=ADDED_LATER)
+    """What to do with the rows of a recording that have the same time: stop with an error, keep the first or the last
+    in the file, or average their numbers."""
+    recording: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
+    """The column that tells a client's recordings apart, such as its machines. Each is split by time, and no window
+    spans two. It is no feature by default."""
+    short_clients: Literal["error", "drop"] = field(default="error", metadata=ADDED_LATER)
+    """What to do with clients that have no training window: stop with an error, or leave them out and name them."""
     split_by: SplitBy = field(default=None, metadata=ADDED_LATER)
     """`time` takes the test set, `validation` and `test_per_client` from the end of each client's rows. It is the
-    default with `time` or `window`. Otherwise they are drawn at random, and `random` confirms that."""
+    default with `time`, `recording` or `window`. Otherwise they are drawn at random, and `random` confirms that."""
     gap: Annotated[int, Ge(0)] = field(default=0, metadata=ADDED_LATER)
     """In a split by time, the number of rows that are left out before each held-out part."""
     window: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)
@@ -103,7 +119,7 @@ class TableOptions(DatasetConfig):
     0, `features` may list the label."""
     max_step: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
     """A longer step between two rows is a break, which no window spans. It is in seconds for dates, and otherwise in
-    the unit of `time`. The default is 1.5 times each client's median step."""
+    the unit of `time`. The default is 1.5 times each recording's median step."""
     scale_label: bool = field(default=False, metadata=ADDED_LATER)
     """Standardize a numeric label with the training rows, by client under `normalise: client`. The loss and the metrics
     are then in standard deviations."""

@@ -11,7 +11,7 @@ from fedsim.data.reading.table_columns import ColumnError, ParsedTable, TablePar
 from fedsim.data.reading.table_file import open_table
 from fedsim.data.reading.table_folder import FILE_COLUMN, join_table_files, list_table_files
 from fedsim.data.reading.table_options import TableOptions
-from fedsim.data.reading.table_times import TimeOptions
+from fedsim.data.reading.table_order import TimeOptions
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import TableFormatOptions
 
@@ -38,6 +38,9 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
     columns = tuple(config.columns) or None
     dialect = TableFormatOptions(config.encoding, config.delimiter, config.sheet, columns, config.quoting, texts)
     features = list_named_features(config) or config.features
+    time = TimeOptions(
+        list_time_columns(config), config.time_format, config.max_step, config.recording, config.repeated_times
+    )
     options = (
         list_labels(config),
         id_column,
@@ -45,8 +48,10 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
         config.missing,
         config.rename_labels or {},
         config.text_columns,
-        TimeOptions(config.time, config.time_format, config.max_step) if config.time or config.window else None,
+        time if is_series(config) else None,
         is_forecast(config),
+        carries_readings(config),
+        config.missing_values,
     )
     hashes = [hash_input_file(InputFile(("data", key), "", path)).sha256 for key in paths for path in members[key]]
     identity = repr((members, hashes, dialect, config.decimal, options, is_loading_saved_scenario(), get_behaviors()))
@@ -54,7 +59,11 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
     if table is None:
         _last_parsed.clear()
         first, *others = *list_labels(config), *texts
-        names = (first, id_column, (*list_named_features(config), *others, *filter(None, [config.time])))
+        names = (
+            first,
+            id_column,
+            (*list_named_features(config), *others, *time.columns, *filter(None, [time.recording])),
+        )
         try:
             files = []
             for key, path in paths.items():
@@ -97,6 +106,21 @@ def list_labels(config: TableOptions) -> tuple[str, ...]:
 def list_named_features(config: TableOptions) -> tuple[str, ...]:
     """Return the columns that `features` names one by one."""
     return () if config.features is None or config.features == "all" else tuple(config.features)
+
+
+def list_time_columns(config: TableOptions) -> tuple[str, ...]:
+    """Return the columns that `time` names."""
+    return (config.time,) if isinstance(config.time, str) else tuple(config.time or ())
+
+
+def is_series(config: TableOptions) -> bool:
+    """Return whether a key declares that the rows follow each other in time."""
+    return bool(config.time or config.window or config.recording)
+
+
+def carries_readings(config: TableOptions) -> bool:
+    """Return whether gaps are filled with the last reading."""
+    return config.window is not None and config.missing == "impute" and get_behaviors().carries_readings_forward
 
 
 def is_forecast(config: TableOptions) -> bool:

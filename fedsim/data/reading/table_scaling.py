@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -20,32 +21,44 @@ def list_test_rows(split: Partitioned) -> Ints:
     return split.test.x[:, 0].astype(np.int64)
 
 
-def standardize_rows(values: Array, split: Partitioned, how: ChannelStatistics | str) -> dict[str, Any]:
-    """Standardize `values` (rows, columns) in place, and return the `mean` and the `std` as lists.
+def list_training_rows(split: Partitioned) -> list[Ints]:
+    """Return each client's training rows."""
+    return np.split(split.order, split.offsets[1:-1])
 
-    The features of `split` are row numbers. With `how="client"`, the lists have one entry for each client.
-    """
+
+def fit_scale(values: Array, training_rows: Sequence[Ints], how: ChannelStatistics | str) -> dict[str, Any]:
+    """Return the `mean` and the `std` of each column as lists, which `how="client"` gives for each client."""
     if isinstance(how, ChannelStatistics):
-        mean, std = np.array(how.to_arrays(values.shape[1]), np.float32)
+        statistics = np.array(how.to_arrays(values.shape[1]))
     elif how == "client":
-        parts = np.split(split.order, split.offsets[1:-1])
-        mean, std = np.stack([compute_channel_statistics(values, rows, 1.0) for rows in parts], 1).astype(np.float32)
+        statistics = np.stack([compute_channel_statistics(values, rows, 1.0) for rows in training_rows], 1)
     else:
-        mean, std = np.array(compute_channel_statistics(values, split.order, 1.0), np.float32)
-    owners = _find_owners(split, len(values)) if how == "client" else ...
+        statistics = np.array(compute_channel_statistics(values, np.concatenate(training_rows), 1.0))
+    mean, std = statistics.astype(np.float32).tolist()
+    return {"mean": mean, "std": std}
+
+
+def apply_scale(values: Array, scale: Mapping[str, Any], owners: Ints) -> None:
+    """Standardize `values` (rows, columns) in place. `owners` are the rows' clients."""
+    mean, std = np.array([scale["mean"], scale["std"]], np.float32)
+    clients = owners if mean.ndim == 2 else ...
     for index, column in enumerate(values.T):
-        column -= mean[owners, index]
-        column /= std[owners, index]
-    return {"mean": mean.tolist(), "std": std.tolist()}
+        column -= mean[clients, index]
+        column /= std[clients, index]
 
 
-def _find_owners(split: Partitioned, num_rows: int) -> Ints:
+def find_owners(split: Partitioned, num_rows: int) -> Ints:
+    """Return each row's client, or -1 if it has none or is not used."""
     test_rows = list_test_rows(split)
     test = split.test_index and (test_rows[split.test_index[0]], split.test_index[1])
     owners = np.full(num_rows, -1)
     for rows, offsets in filter(None, [(split.order, split.offsets), split.own, test]):
         owners[rows] = np.repeat(np.arange(split.num_clients), np.diff(offsets))
-    if unowned := np.count_nonzero(owners[test_rows] < 0):
+    return owners
+
+
+def require_owned_test_rows(split: Partitioned, owners: Ints) -> None:
+    """Raise ColumnError if a test row has no client whose scale it could take."""
+    if unowned := np.count_nonzero(owners[list_test_rows(split)] < 0):
         problem = f"`client` needs the client of each test row, but {unowned:,} of them belong to no client that trains"
         raise ColumnError("normalise", f"{problem}; give all rows a known client, or write `channel`")
-    return owners

@@ -1,176 +1,124 @@
-"""Read a table's column of times, and find the order of the rows and the breaks in a recording."""
+"""Read a data table's times from one or several columns, and notice a column of times that is not declared.
+
+The parser is imported on demand, because a small table without times loads faster than pyarrow does.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
+from fedsim.core.config.saved_scenarios import get_behaviors
+from fedsim.data.reading.legacy_times import read_times_as_in_0_8
 from fedsim.data.reading.table_file import TableColumn, TableFile
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.numbers import Vector
 from fedsim.tabular.text_column import Ints
 
-BREAK_FACTOR = 1.5
-"""A step of more than this many usual steps is a break. One missing row makes a break, and jitter does not."""
-_CLOCKS = ("%H:%M:%S", "%H:%M", "%H:%M:%S.%f", "%I:%M:%S %p", "%I:%M %p", "%H:%M:%S%z")
-_DATES = {
-    r"\d\d?/\d\d?/": ("%d/%m/%Y", "%m/%d/%Y"),
-    r"\d\d?-\d\d?-": ("%d-%m-%Y", "%m-%d-%Y"),
-    r"\d\d?\.\d\d?\.": ("%d.%m.%Y",),
-    r"\d\d?-[A-Za-z]+-": ("%d-%b-%Y",),
-    r"\d\d? [A-Za-z]+ \d": ("%d %b %Y", "%d %B %Y"),
-    r"[A-Za-z]+ \d\d?, \d": ("%b %d, %Y", "%B %d, %Y"),
-    r"\d{4}[-/.]\d\d?[-/.]\d\d? .*[AaPp][Mm]": ("%Y-%m-%d", "%Y/%m/%d"),
-}
-"""The possible formats of a date, by how it begins. Any other date must follow ISO 8601."""
-_CLOCK_ONLY = r"\d\d?:\d\d"
-_TIME_TEXT = re.compile("|".join([*_DATES, _CLOCK_ONLY, r"\d{4}[-/]\d\d?\b"]))
 _TIME_NAME = re.compile(r"(?i)(^|[\s_.-])(timestamp|datetime|date|time|ts)($|[\s_.(-])")
-_DIGIT_DATES = {6: "%Y%m", 8: "%Y%m%d", 10: "%Y%m%d%H", 12: "%Y%m%d%H%M", 14: "%Y%m%d%H%M%S"}
-_DAY = 86_400
-_DEFAULT_DATE = -2_208_988_800
-"""1 January 1900, on which a time of day without a date falls."""
+_TIME_TEXT = re.compile(r"\d+[-/. ]\w+[-/. ]\d|\d\d?:\d\d|\d{4}[-/]\d\d?\b|[A-Za-z]+ \d\d?, \d")
+_PARTS = {
+    "%Y": "year|yr|yyyy|yy",
+    "%m": "month|mon|mo",
+    "%d": "day|dy|dd",
+    "%j": "doy|dayofyear",
+    "%H": "hour|hr|hh",
+    "%M": "minute|min",
+    "%S": "second|sec|ss",
+}
+"""The names of columns that hold one part of a time."""
+_FORMAT_KEY = "data.time_format"
+_KEEP_ORDER = "replace `data.time` with `data.split_by: time` if the earliest row comes first"
 _SAMPLE_ROWS = 5000
 _SAMPLE_COLUMNS = 20
 
 
-class TimeError(ValueError):
-    """The times do not put the rows in one order."""
+def read_times(
+    columns: Sequence[TableColumn], format: str | None, recordings: Ints, describe_row: Callable[[int], str]
+) -> tuple[Vector, str | None]:
+    """Return dates in seconds or numbers as they are, and perhaps a warning. Raise TimeError if they are unreadable."""
+    from fedsim.tabular.times import CycleError, TimeError, find_jump_back, parse_times
 
-
-@dataclass(frozen=True)
-class TimeOptions:
-    """The keys `time`, `time_format` and `max_step`. Without a column, the rows are in order and evenly spaced."""
-
-    column: str | None = None
-    format: str | None = None
-    max_step: float | None = None
-
-
-def number_rows_by_time(
-    column: TableColumn | None,
-    times: Vector,
-    recordings: Ints,
-    options: TimeOptions,
-    describe_row: Callable[[int], str],
-) -> Ints:
-    """Return each row's tick. Ticks sort by recording and time, and rise by 1 except at a break or a new recording.
-
-    Raises
-    ------
-    TimeError : a time occurs twice in a recording, or times without a date pass midnight.
-    """
-    order = np.lexsort((times, recordings))
-    increments = np.full(len(order), 2)
-    bounds = np.flatnonzero(np.diff(recordings[order])) + 1
-    for first, rows in zip([0, *bounds], np.split(order, bounds), strict=True):
-        _reject_passing_midnight(times, rows, describe_row)
-        steps = np.diff(times[rows])
-        if column is not None and not steps.all():
-            one, other = rows[steps.argmin() :][:2].tolist()
-            raise TimeError(
-                f"the time {column.cells.take([other])[0].strip()!r} in {describe_row(other)} repeats that in "
-                f"{describe_row(one)}; remove or merge one row, name the column that tells devices apart in "
-                "`data.client`, or add the offset from UTC if the clocks were set back"
-            )
-        if len(steps):
-            # The tolerance is for rounding: 0.8 - 0.7 exceeds 0.1.
-            limit = (options.max_step or BREAK_FACTOR * np.quantile(steps, 0.5, method="lower")) * (1 + 1e-4)
-            increments[first + 1 : first + len(rows)] = 1 + (steps > limit)
-    ticks = np.empty(len(order), np.int64)
-    ticks[order] = np.cumsum(increments)
-    return ticks
-
-
-def _reject_passing_midnight(times: Vector, rows: Ints, describe_row: Callable[[int], str]) -> None:
-    """Raise TimeError if sorting times of day would put the next morning before the evening."""
-    if (np.abs(times[rows] - _DEFAULT_DATE) > 2 * _DAY).any():
-        return
-    rows = np.sort(rows)
-    steps = np.diff(times[rows])
-    # The latest row may come first. A shuffled file jumps all the time, and gives no evidence.
-    for forward in (steps, -steps):
-        if np.count_nonzero(forward < 0) < len(steps) / 5 and forward.min() < -_DAY / 2:
-            raise TimeError(
-                f"the times pass midnight in {describe_row(int(rows[forward.argmin() + 1]))}, but have no date; add "
-                "the date, or replace `data.time` with `data.split_by: time` if the earliest row comes first"
-            )
-
-
-def read_times(column: TableColumn, format: str | None, describe_row: Callable[[int], str]) -> Vector:
-    """Return dates in seconds, and numbers as they are. Raise TimeError if a time is unreadable or ambiguous."""
-    has_numbers = np.isfinite(column.values).sum() >= column.is_text.sum()
-    if format is not None:
-        readings = {format: _parse(column.cells.tolist(), [format])}
-    elif has_numbers:
-        readings = {"": _read_numbers(column)}
-    else:
-        readings = _list_readings(column.cells.tolist())
-    best = max(readings, key=lambda name: int(np.isfinite(readings[name]).sum()))
-    times = readings[best]
-    for row in np.flatnonzero(~np.isfinite(times)).tolist():
-        raise TimeError(
-            f"{column.cells.take([row])[0].strip()[:40]!r} in {describe_row(row)} cannot be read as a time; write all "
-            "times as numbers or like 2024-01-31 14:05:00, or describe them in `data.time_format`"
+    first, *others = columns
+    is_legacy = not others and not get_behaviors().checks_order_of_times
+    if is_legacy and (values := read_times_as_in_0_8(first, format)) is not None:
+        return values, None
+    cells, known = _join_columns(columns, format) if others else (first.cells.to_arrow(), format)
+    numbers = None if others or first.is_text.all() else first.values
+    try:
+        times = parse_times(
+            cells, known, key=_FORMAT_KEY, describe_row=describe_row, owners=recordings, numbers=numbers
         )
-    for name, other in readings.items():
-        if np.isfinite(other).all() and (other != times).any():
-            row = int(np.argmax(other != times))
-            raise TimeError(
-                f"{column.cells.take([row])[0].strip()!r} in {describe_row(row)} may begin with the day or the month; "
-                f"set `data.time_format` to {best!r} or {name!r}"
-            )
-    return times
+    except CycleError as error:
+        raise TimeError(f"{error}; `data.time` may list several columns, or {_KEEP_ORDER}") from None
+    # Times without a year may start again, as 235959, a day of the year or a clock of twelve hours do.
+    is_unchecked = format is None and times.warning is None and "%y" not in times.format.lower()
+    if is_unchecked and (row := find_jump_back(times.values, recordings, float(np.ptp(times.values)) / 2)) is not None:
+        problem = f"the times jump back at {quote_time(columns, row)} in {describe_row(row)}, so sorting moves rows"
+        advice = f"confirm this with `{_FORMAT_KEY}: {times.format!r}`, give the right format there, or {_KEEP_ORDER}"
+        return times.values, f"{problem}; {advice}"
+    return times.values, times.warning
 
 
-def _read_numbers(column: TableColumn) -> Vector:
-    first = f"{column.values[0]:.0f}"
-    # As a number, 20240131 would be far from 20240201.
-    if len(first) in _DIGIT_DATES and first[:2] in ("19", "20"):
-        dates = _parse(column.cells.tolist(), [_DIGIT_DATES[len(first)]])
-        if np.isfinite(dates).all():
-            return dates
-    return column.values
+def quote_time(columns: Sequence[TableColumn], row: int) -> str:
+    """Return a row's time as it is written, for a message."""
+    return repr(" ".join(column.cells.take([row])[0].strip() for column in columns))
 
 
-def _list_readings(cells: Sequence[str]) -> dict[str, Vector]:
-    """Parse a column in each format that its first time allows. One format serves all rows."""
-    first = next((cell.strip() for cell in cells if _TIME_TEXT.match(cell.strip())), "")
-    # Python's logging writes a comma before the milliseconds.
-    if re.search(r":\d\d,\d", first):
-        cells = [re.sub(r"(?<=:\d\d),", ".", cell) for cell in cells]
-    if re.match(_CLOCK_ONLY, first):
-        return {"": _parse(cells, _CLOCKS)}
-    formats = next((formats for pattern, formats in _DATES.items() if re.match(pattern, first)), ("ISO8601",))
-    year = "%Y" if re.search(r"\d{4}", first.partition(":")[0]) else "%y"
-    return {format: _parse(cells, [format]) for format in (format.replace("%Y", year) for format in formats)}
+def _join_columns(columns: Sequence[TableColumn], format: str | None) -> tuple[Any, str | None]:
+    """Join each row's cells with spaces. Without a format, names such as `year` and `month` give one."""
+    import pyarrow.compute as pc
+
+    codes = [_name_part(column.name) for column in columns]
+    if format is None and all(codes):
+        columns = sorted(columns, key=lambda column: [*_PARTS].index(_name_part(column.name)))
+        codes.sort(key=[*_PARTS].index)
+    parts = []
+    for column in columns:
+        cells = pc.utf8_trim_whitespace(column.cells.to_arrow())
+        # Typed files add midnight to a date, and may hold a year as 2024.0.
+        parts.append(pc.replace_substring_regex(cells, r"^(\d+)[.,]0$|^(\S+)[ T]00:00:00$", r"\1\2"))
+    if format is None:
+        # As a number, the time of day 0030 has lost its zeros.
+        if codes[-1] in ("", "%H") and (largest := np.fmax.reduce(columns[-1].values)) >= 100:
+            padded = pc.utf8_lpad(parts[-1], 4 if largest <= 2400 else 6, "0")
+            parts[-1] = pc.if_else(pc.equal(parts[-1], ""), "", padded)
+        format = _build_format(columns, codes)
+    # A date without its hour must not be read as midnight.
+    parts = [pc.if_else(pc.equal(part, ""), "?", part) for part in parts]
+    return pc.binary_join_element_wise(*parts, " "), format
 
 
-def _parse(cells: Sequence[str], formats: Sequence[str]) -> Vector:
-    """Return the seconds since 1970, or NaN where no format fits. A time of day may follow a date."""
-    import pandas as pd
+def _name_part(name: str) -> str:
+    letters = re.sub(r"[\W_]", "", name.lower())
+    return next((code for code, names in _PARTS.items() if re.fullmatch(names, letters)), "")
 
-    if formats[0] != "ISO8601" and not re.search("%[HIMSfpzXc]", formats[0]):
-        formats = [*(f"{formats[0]} {clock}" for clock in _CLOCKS), formats[0]]
-    # pandas would read "now" and "today".
-    texts = np.array(["" if cell.strip().isalpha() else cell.strip().replace(" UTC", "Z") for cell in cells], object)
-    seconds = np.full(len(texts), np.nan)
-    for format in formats:
-        unread = np.flatnonzero(np.isnan(seconds))
-        try:
-            moments = pd.to_datetime(texts[unread], format=format, errors="coerce", utc=True)
-        except (ValueError, re.error) as error:
-            raise TimeError(f"`data.time_format` is invalid: {error}") from error
-        seconds[unread] = (moments - pd.Timestamp("1970-01-01", tz="UTC")) / pd.Timedelta(seconds=1)
-    return seconds
+
+def _build_format(columns: Sequence[TableColumn], codes: Sequence[str]) -> str | None:
+    """Return the format of the first columns if they are the parts of a date. Any time of day may follow it."""
+    date = []
+    for column, code in zip(columns, codes, strict=True):
+        is_text = column.is_text.mean() > 0.5
+        if code not in ("%Y", "%m", "%d", "%j") or (is_text and code != "%m"):
+            break
+        if code == "%Y" and np.fmax.reduce(column.values) < 100:
+            code = "%y"
+        elif code == "%d" and "%m" not in codes:
+            code = "%j"
+        date.append("%b" if is_text else code)
+    if codes[0] == "%H" and all(codes):
+        return " ".join(codes)
+    has_day = "%j" in date or ("%d" in date and len(date) > 2) or (all(codes) and "%d" in date)
+    # In [day, mm, year] or [day, hour], the names do not tell the whole date.
+    return " ".join(date) if len(date) > 1 and (has_day or len(date) == len(codes)) else None
 
 
 def find_time_column(
-    file: TableFile, candidates: Sequence[int], numbers: set[str], clients: Vector | None
+    file: TableFile, candidates: Sequence[int], numbers: set[str], clients: Vector | Ints | None
 ) -> tuple[str, bool] | None:
     """Return the name of a column of timestamps by which each client's rows are sorted, and whether they rise.
 
@@ -187,7 +135,9 @@ def find_time_column(
             column = file.column(index)
             readings = [column.values[:count]] if index in named else []
             if column.is_text[0] and _TIME_TEXT.match(column.cells.take([0])[0].strip()):
-                readings = list(_list_readings(column.cells.head(count).tolist()).values())
+                from fedsim.tabular.times import list_readings
+
+                readings = list_readings(column.cells.head(count).to_arrow())
             for times in readings:
                 steps = np.diff(np.where(np.isinf(times), np.nan, times)[order])[np.diff(owners[order]) == 0]
                 rises, falls = int((steps > 0).sum()), int((steps < 0).sum())

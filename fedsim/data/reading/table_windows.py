@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -22,29 +22,33 @@ _BRIDGE_BREAKS = "set `data.max_step` to the longest step in time that is no bre
 
 @dataclass(frozen=True)
 class WindowCutter:
-    """The keys `window`, `stride` and `horizon`.
+    """The keys `window`, `stride` and `horizon`, with a sorted table's `ticks` and `has_target`.
 
-    The methods take a `split` whose features are row numbers, and the rows' `ticks` from `number_rows_by_time`.
+    The methods take a `split` whose features are row numbers.
     """
 
     window: int
     stride: int
     horizon: int
+    ticks: Ints
+    has_target: Array
 
     @property
     def span(self) -> int:
         """The number of rows from an example's first input to its target."""
         return self.window + self.horizon
 
-    def cut(self, split: EncodedTable, ticks: Ints, x: Array, y: Array) -> EncodedTable:
+    def cut(self, split: EncodedTable, x: Array, y: Array) -> EncodedTable:
         """Return the windows of the features `x` and the labels `y`. Raise ColumnError if a client has none."""
-        order, offsets = self._cut_index(split.order, split.offsets, ticks)
+        order, offsets = self._cut_index(split.order, split.offsets)
         needed = f"an example needs {self.span} rows without a break (window {self.window}, horizon {self.horizon})"
         if short := _name_clients(split, np.diff(offsets) == 0):
-            advice = f"shorten the window, remove such clients, or {_BRIDGE_BREAKS}"
-            raise ColumnError("window", f"{needed}, but the training rows of {short} are too short; {advice}")
-        test_starts, test_owners = self._cut_test_rows(split, ticks)
-        own = split.own and self._cut_index(*split.own, ticks)
+            advice = f"shorten the window, leave them out with `data.short_clients: drop`, or {_BRIDGE_BREAKS}"
+            raise ColumnError(
+                "window", f"{needed}, but the training rows of {short} have no such stretch with a target; {advice}"
+            )
+        test_starts, test_owners = self._cut_test_rows(split)
+        own = split.own and self._cut_index(*split.own)
         if not len(test_starts) or (own and not len(own[0])):
             advice = "shorten the window, or raise `test_fraction`, `test_per_client` or `validation`"
             raise ColumnError("window", f"{needed}, but the held-out rows of every client are too short; {advice}")
@@ -53,7 +57,7 @@ class WindowCutter:
         test = Examples(replace(windows, starts=test_starts, borrows_rows=True), targets[test_starts])
         for array in (targets, order, offsets, test.y):
             array.setflags(write=False)
-        details = {**split.details, **asdict(self)}
+        details = {**split.details, "window": self.window, "stride": self.stride, "horizon": self.horizon}
         if self.horizon:
             details["last_value"] = _score(y[test_starts + self.window - 1], test.y, split.num_classes)
         assert split.time_split is not None
@@ -67,32 +71,50 @@ class WindowCutter:
             test=test,
             test_index=None,
             details=details,
-            time_split=TimeSplit((self.span - 1 + split.time_split.gap) // self.stride),
+            time_split=TimeSplit((self.span - 1 + split.time_split.gap) // self.stride, split.time_split.recordings),
         )
         return replace(data, test_index=assign_test_examples(data, test_owners).test_index)
 
-    def find_warnings(self, split: Partitioned, ticks: Ints) -> Iterator[tuple[str, str]]:
+    def mark_short_clients(self, split: Partitioned) -> Array:
+        """Return a mask of the clients that have no training window."""
+        return np.equal(np.diff(self._cut_index(split.order, split.offsets)[1]), 0)
+
+    def find_warnings(self, split: Partitioned) -> Iterator[tuple[str, str]]:
         """Yield (key under `data`, warning) for clients without test windows, and if breaks cost many windows."""
         is_untested = np.zeros(split.num_clients, bool)
         if split.test_index is not None:
-            is_untested |= ~np.isin(np.arange(split.num_clients), self._cut_test_rows(split, ticks)[1])
+            is_untested |= ~np.isin(np.arange(split.num_clients), self._cut_test_rows(split)[1])
         if split.own is not None:
-            is_untested |= np.diff(self._cut_index(*split.own, ticks)[1]) == 0
+            is_untested |= np.diff(self._cut_index(*split.own)[1]) == 0
         if untested := _name_clients(split, is_untested):
             problem = f"the test rows of {untested} are too short for an example of {self.span} rows"
             yield "window", f"{problem}, so the scores leave them out; shorten the window, or hold out more"
-        count = len(self._cut_index(split.order, split.offsets, ticks)[0])
-        unbroken = len(self._cut_index(split.order, split.offsets, np.arange(len(ticks)))[0])
+        starts = self._cut_index(split.order, split.offsets)[0]
+        if split.time_split is not None and (recordings := split.time_split.recordings) is not None:
+            yield from self._find_short_recordings(split, recordings, starts)
+        count = len(starts)
+        unbroken = len(replace(self, ticks=np.arange(len(self.ticks)))._cut_index(split.order, split.offsets)[0])
         if count < 0.75 * unbroken:
             problem = f"breaks and dropped rows leave {count:,} of {unbroken:,} training windows"
             yield "window", f"{problem}; if the rows are only unevenly spaced, {_BRIDGE_BREAKS}"
 
-    def _cut_index(self, rows: Ints, offsets: Ints, ticks: Ints) -> tuple[Ints, Ints]:
+    def _find_short_recordings(self, split: Partitioned, recordings: Ints, starts: Ints) -> Iterator[tuple[str, str]]:
+        parts = {"training": starts}
+        # A separate test file has other recordings.
+        if list_test_rows(split).max() < len(recordings):
+            parts["test"] = self._cut_test_rows(split)[0]
+        total = len(np.unique(recordings))
+        for part, rows in parts.items():
+            if count := total - len(np.unique(recordings[rows])):
+                problem = f"in {count:,} of {total:,} recordings, the {part} rows are too short for an example"
+                yield "recording", f"{problem} of {self.span} rows; shorten the window to use them"
+
+    def _cut_index(self, rows: Ints, offsets: Ints) -> tuple[Ints, Ints]:
         owners = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
-        starts = self._find_starts(ticks[rows], owners)
+        starts = self._find_starts(rows, owners)
         return rows[starts], np.searchsorted(starts, offsets)
 
-    def _cut_test_rows(self, split: Partitioned, ticks: Ints) -> tuple[Ints, Ints]:
+    def _cut_test_rows(self, split: Partitioned) -> tuple[Ints, Ints]:
         rows = list_test_rows(split)
         owners = np.full(len(rows), NO_CLIENT)
         if split.own is not None and np.array_equal(split.own[0], rows):
@@ -100,14 +122,15 @@ class WindowCutter:
             owners = np.repeat(np.arange(split.num_clients), np.diff(split.own[1]))
         elif split.test_index is not None:
             owners[split.test_index[0]] = np.repeat(np.arange(split.num_clients), np.diff(split.test_index[1]))
-        starts = self._find_starts(ticks[rows], owners)
+        starts = self._find_starts(rows, owners)
         return rows[starts], owners[starts]
 
-    def _find_starts(self, ticks: Ints, owners: Ints) -> Ints:
+    def _find_starts(self, rows: Ints, owners: Ints) -> Ints:
         """Return the positions at which windows start. The stride counts from the start of each unbroken stretch."""
-        bounds = np.flatnonzero((np.diff(ticks) != 1) | (np.diff(owners) != 0)) + 1
-        stretches = zip([0, *bounds], [*bounds, len(ticks)], strict=True)
-        return np.concatenate([np.arange(first, end - self.span + 1, self.stride) for first, end in stretches])
+        bounds = np.flatnonzero((np.diff(self.ticks[rows]) != 1) | (np.diff(owners) != 0)) + 1
+        stretches = zip([0, *bounds], [*bounds, len(rows)], strict=True)
+        starts: Ints = np.concatenate([np.arange(first, end - self.span + 1, self.stride) for first, end in stretches])
+        return starts.compress(self.has_target[rows[starts + self.span - 1]])
 
 
 def _name_clients(split: Partitioned, chosen: Array) -> str:
