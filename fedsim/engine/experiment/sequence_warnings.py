@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -16,11 +15,9 @@ from fedsim.core.model_input_fields import ATTENTION_MASK, IGNORE_INDEX, find_in
 from fedsim.data import Partitioned
 from fedsim.data.npz import Npz
 from fedsim.data.partitioned import standardize_features
-from fedsim.data.partitions.indices import find_indices
-from fedsim.data.plugin import CustomData, get_builtin_data_option
+from fedsim.data.plugin import CustomData
 from fedsim.data.reading.padding import mark_padding, sample_examples
-from fedsim.data.reading.series_doubts import Array, find_overlap, has_unequal_sensors
-from fedsim.data.table import Table
+from fedsim.data.reading.series_doubts import Array
 from fedsim.data.window_array import is_plain_array
 from fedsim.engine.experiment.components import Experiment
 from fedsim.models.config import CustomModel
@@ -31,9 +28,8 @@ from fedsim.models.modules.model_output_check import format_model_name
 from fedsim.models.modules.restore_after_forward import add_noise_to_weights
 from fedsim.models.modules.trial_run import TRIAL_SEED, trial_run
 from fedsim.models.sequence_model import SequenceModel
-from fedsim.scenario import Scenario
+from fedsim.scenario.checks.series_warnings import Warnings, find_series_warnings
 
-Warnings = Iterator[tuple[str, str]]
 _SEQUENCE_LAYERS = (nn.RNNBase, nn.RNNCellBase, nn.MultiheadAttention, nn.Embedding, nn.Conv1d)
 _TRIED_ROWS = 4
 
@@ -41,9 +37,7 @@ _TRIED_ROWS = 4
 def find_sequence_warnings(experiment: Experiment) -> Warnings:
     """Yield (scenario key, warning) pairs."""
     scenario, data = experiment.scenario, experiment.data
-    if isinstance(data, Partitioned) and isinstance(scenario.data, Npz | CustomData | Table):
-        yield from _find_leaks(scenario, data)
-        yield from _find_shared_scale(scenario, data)
+    yield from find_series_warnings(scenario, data)
     # A pretrained model has checks of its own.
     if isinstance(scenario.model, HuggingFace):
         return
@@ -55,59 +49,6 @@ def find_sequence_warnings(experiment: Experiment) -> Warnings:
 
 def _has_tokens(data: ClientData) -> bool:
     return TargetSpec.from_data(data).has_integer_inputs and len(data.input_shape) == 1
-
-
-def _find_leaks(scenario: Scenario, data: Partitioned) -> Warnings:
-    config = scenario.data
-    has_windows = isinstance(config, Table) and config.window is not None
-    if data.given_arrays is None or has_windows or get_builtin_data_option(config, "split_by") == "random":
-        return
-    drawn = {
-        "the test set": not data.given_arrays.has_test_set and find_indices(config.partition) is None,
-        "`validation`": scenario.validation,
-        "`test_per_client`": config.test_per_client,
-    }
-    parts = " and ".join(name for name, is_drawn in drawn.items() if is_drawn)
-    if not parts:
-        return
-    if data.time_split is None and config.split_by == "time":
-        problem = f"goes to your dataset, which takes that key, so fedsim still draws {parts} at random"
-        yield "data.split_by", f"{problem}; to let fedsim split by time, remove the parameter or `**kwargs`"
-        return
-    overlap = find_overlap(data)
-    if overlap is None:
-        return
-    problem = f"the examples are windows that overlap in {overlap.window - overlap.stride} of {overlap.window} steps"
-    gap = overlap.window // overlap.stride
-    # A table of lags may list the latest one first.
-    is_shuffled = not overlap.is_in_order and not isinstance(config, Table)
-    if data.time_split is None:
-        advice = "store them in time order, and set" if is_shuffled else "set"
-        yield (
-            "data.split_by",
-            (
-                f"{problem}, and fedsim draws {parts} at random, so the scores are too good; {advice} "
-                f"`data.split_by: time` and `data.gap: {gap}`, or confirm with `data.split_by: random`"
-            ),
-        )
-    elif is_shuffled:
-        yield "data.split_by", f"{problem}, but they are not stored in time order; sort them, earliest first"
-    elif data.time_split.gap < (overlap.window - 1) // overlap.stride:
-        yield "data.gap", f"{problem}, so the first held-out ones share steps with training; set `data.gap: {gap}`"
-
-
-def _find_shared_scale(scenario: Scenario, data: Partitioned) -> Warnings:
-    if data.given_arrays is None or not data.given_arrays.has_added_axis or data.mean is None:
-        return
-    is_series = len(data.input_shape) == 2
-    if 1 not in data.input_shape[-2:] and (is_series or has_unequal_sensors(sample_examples(data).x[:, 0])):
-        yield (
-            "data.layout",
-            (
-                f"`normalise` reads examples of shape {data.input_shape[-2:]} as images with one channel, so all "
-                "sensors share one scale; set `data.layout: series` for (time, sensors), or `series_channels_first`"
-            ),
-        )
 
 
 @dataclass
