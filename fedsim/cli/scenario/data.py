@@ -44,6 +44,8 @@ def data(
     from fedsim.data import QuadraticData
     from fedsim.data.partition_summary import summarize_labels
     from fedsim.scenario import load
+    from fedsim.scenario.checks.series_warnings import find_series_warnings
+    from fedsim.scenario.checks.warnings import find_setting_warnings
     from fedsim.scenario.lost_values import warn_of_merged_values
 
     only_for_get = {"NAME": name, "--from": from_, "--source": source}
@@ -62,7 +64,12 @@ def data(
     warn_of_merged_values(loaded)
     if out is not None and out.suffix.lower() != ".png":
         raise ScenarioError(f"--out: the file name must end in .png, got {out}")
+    for warning in find_setting_warnings(loaded):
+        if warning.key.partition(".")[0] == "data":
+            typer.echo(str(warning), err=True)
     dataset: ClientData = loaded.load_data()
+    for key, text in find_series_warnings(loaded, dataset):
+        typer.echo(f"{key}: warning: {text}", err=True)
     if isinstance(dataset, QuadraticData):
         if out is not None:
             raise ScenarioError("--out: the quadratic dataset has no labels to draw; omit --out")
@@ -129,6 +136,7 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
     from fedsim.data.reading.table_encoding import EncodedTable
     from fedsim.data.reading.table_texts import UntokenizedTextData
     from fedsim.data.table import Table
+    from fedsim.metrics.forecast_summary import describe_naive_forecast
 
     rows = [_summarize("examples", summary.num_examples, 0, f"{int(summary.num_examples.sum()):,} in all")]
     if summary.label_counts.shape[1]:
@@ -169,9 +177,8 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
         typer.echo("targets     the next token")
     elif targets.shape or targets.is_regression:
         typer.echo(f"targets     {kind}, {' x '.join(map(str, targets.shape)) or 'one'} per example")
-    if isinstance(dataset, EncodedTable) and "last_value" in dataset.details:
-        scores = ", ".join(f"{name} {value:.4g}" for name, value in dataset.details["last_value"].items())
-        typer.echo(f"baseline    repeating the last value scores {scores}")
+    if isinstance(dataset, EncodedTable) and (baseline := describe_naive_forecast(dataset.describe_forecast())):
+        typer.echo(f"baseline    {baseline}")
     typer.echo(f"in memory   {_format_byte_size(dataset.nbytes)}")
 
 

@@ -1,4 +1,4 @@
-"""Notice arrays that hold overlapping windows, or sensors of very different scales."""
+"""Notice arrays that hold overlapping windows, sensors of very different scales, or images."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ _MIN_SEARCHED_EXAMPLES = 32
 _PROBES = 16
 _MAX_CANDIDATES = 1000
 _MARGIN_NATS = 5.0
+_MIN_IMAGE_SIDE = 8
+_MNIST_SIDE = 28
 
 
 @dataclass(frozen=True)
@@ -93,3 +95,19 @@ def has_unequal_sensors(x: Array) -> bool:
         steps.max() < 2 * steps.min() and ((sensors > 0) & (sensors < least)).any()
         for steps, sensors in (spreads, spreads[::-1])
     )
+
+
+def are_plainly_images(x: Array, *, is_convolved: bool) -> bool:
+    """Return whether examples with two axes are images. `is_convolved` says that the model has a 2D convolution."""
+    short, long = sorted(x.shape[1:])
+    if x.dtype == np.uint8 and short >= _MIN_IMAGE_SIDE:
+        return True
+    if long > 2 * short or has_unequal_sensors(x):
+        return False
+    if is_convolved or short < _MIN_IMAGE_SIDE:
+        return is_convolved
+    has_pixel_values = x.min() >= 0 and (x.max() <= 1 or np.array_equal(x, np.floor(x)))
+    # Neighboring pixels are alike in both directions, but neighboring sensors are not.
+    smooth = [np.diff(x, axis=axis).var() < 1.5 * x.var() for axis in (1, 2)]
+    is_usual_square = short == long and (has_pixel_values or (short >= _MNIST_SIDE and not any(smooth)))
+    return bool(all(smooth) or is_usual_square)

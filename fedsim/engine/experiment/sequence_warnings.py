@@ -17,7 +17,7 @@ from fedsim.data.npz import Npz
 from fedsim.data.partitioned import standardize_features
 from fedsim.data.plugin import CustomData
 from fedsim.data.reading.padding import mark_padding, sample_examples
-from fedsim.data.reading.series_doubts import Array
+from fedsim.data.reading.series_doubts import Array, are_plainly_images
 from fedsim.data.window_array import is_plain_array
 from fedsim.engine.experiment.components import Experiment
 from fedsim.models.config import CustomModel
@@ -37,6 +37,7 @@ _TRIED_ROWS = 4
 def find_sequence_warnings(experiment: Experiment) -> Warnings:
     """Yield (scenario key, warning) pairs."""
     scenario, data = experiment.scenario, experiment.data
+    yield from _find_added_axis(experiment)
     yield from find_series_warnings(scenario, data)
     # A pretrained model has checks of its own.
     if isinstance(scenario.model, HuggingFace):
@@ -45,6 +46,23 @@ def find_sequence_warnings(experiment: Experiment) -> Warnings:
         trial = _Trial(experiment)
         yield from trial.find_wrong_targets()
         yield from trial.find_wrong_outputs()
+
+
+def _find_added_axis(experiment: Experiment) -> Warnings:
+    data, model = experiment.data, experiment.scenario.model
+    given = data.given_arrays if isinstance(data, Partitioned) else None
+    if given is None or not given.has_added_axis or len(data.input_shape) != 3 or not isinstance(model, CustomModel):
+        return
+    module = experiment.trainer.module
+    is_convolved = any(isinstance(part, nn.Conv2d) for part in module.modules())
+    if not are_plainly_images(sample_examples(data).x[:, 0], is_convolved=is_convolved):
+        _, rows, columns = data.input_shape
+        problem = (
+            f"examples of shape ({rows}, {columns}) are read as images and get an axis for the channel, so "
+            f"{format_model_name(model, module)} receives (batch, 1, {rows}, {columns})"
+        )
+        advice = "set `data.layout: series` to keep their shape, or add the axis yourself if the model expects it"
+        yield "data.layout", f"{problem}; {advice}"
 
 
 def _has_tokens(data: ClientData) -> bool:

@@ -1,0 +1,66 @@
+"""What the commands say about a log, a forecast and the shape of a model's input."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+from sklearn.datasets import load_digits
+from torch import nn
+
+import fedsim
+from tests import commands
+from tests.sequences.helpers import BASE, npz, scenario, warnings_of, windows
+from tests.sequences.test_table_windows import LOG, make_log
+
+
+class Centered(nn.Module):
+    def __init__(self, size: int):
+        super().__init__()
+        self.head = nn.Linear(size, 1)
+
+    def forward(self, x):
+        return self.head((x - x.mean(1, keepdim=True)).flatten(1))
+
+
+def print_command(command, data):
+    Path("s.yaml").write_text(json.dumps(BASE | {"data": data, "model": {"name": "linear-regression"}}))
+    return " ".join(commands.fedsim(command, "s.yaml").OUT.split())
+
+
+def test_the_command_data_prints_the_warnings_about_the_data():
+    log = make_log()
+    log.assign(load=log.load.mask(log.index == 9))[::-1].to_csv("log.csv", index=False)
+    text = print_command("data", LOG | {"time": None, "missing": "drop"})
+    assert "data.time: warning" in text
+    assert "data.missing: warning" in text
+    x = windows(log[["load", "volts"]].to_numpy(), 12)
+    assert "data.split_by: warning" in print_command("data", npz(x=x, y=x[:, -1, 0]))
+
+
+@pytest.mark.parametrize("features", [None, ["load"]])
+def test_a_run_and_a_comparison_show_the_naive_forecast(features, quick_studies):
+    make_log()
+    test = scenario(LOG).load_data().test
+    score = f"mae {np.abs(test.x[:][:, -1, 0] - test.y).mean():.4g}"
+    keys = LOG | {"features": features, "normalise": "channel"}
+    comparison = fedsim.compare(scenario(keys, "linear-regression"), ["fedavg"], 2, out="study", parallel=1)
+    run = print_command("run", keys)
+    assert ("data.features: warning" in run) == (features is None)
+    for text in run, " ".join(str(comparison).split()):
+        assert text.count(score) == 1
+        assert ("label's past" in text) == (features is None)
+
+
+def test_an_added_axis_gets_a_warning_unless_the_data_are_images():
+    def warns(x, **keys):
+        model = {"name": f"{__name__}:Centered", "size": x[0].size}
+        return "data.layout" in warnings_of(npz(x=x, y=np.arange(len(x)) / 7) | keys, model)
+
+    noise, digits = np.random.default_rng(0).normal(size=(100, 16, 16)), load_digits().images[:100]
+    assert warns(noise[:, :8, :3])
+    assert warns(noise.cumsum(1))
+    assert not warns(noise, layout="series")
+    assert not warns(noise[:, None])
+    assert not warns(digits / 16)
+    assert not warns((digits - 5) / 6)

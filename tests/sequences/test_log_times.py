@@ -1,0 +1,94 @@
+"""A log keeps its order, however its times are written."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from fedsim.core import ScenarioError
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.data.reading.table_parsing import parse_table
+from fedsim.data.table import Table
+from fedsim.scenario.numerical_fixes import describe_numerical_fixes
+from tests.sequences.helpers import scenario
+
+KEYS = {"dataset": "table", "path": "log.csv", "clients": 1, "label": "load", "window": 2}
+ORDERS = ("Ymd", "ymd", "dmY", "dmy", "mdY", "mdy", "dbY", "dby", "bdY", "ybd", "dm", "md", "bd", "Yj")
+DAYS = [mark.join(f"%{code}" for code in order) for order in ORDERS for mark in ("-", "/", ".", " ", "")]
+MONTHS = ["%Y-%m", "%Y%m", "%m.%Y", "%Y.%m", "%m/%Y", "%m%Y", "%b %Y", "%b-%y", "%m/%y", "%y%m", "%m.%y"]
+CLOCKS = ["%H:%M", "%H:%M:%S", "%H:%M:%S.%f", "%I:%M %p", "%H%M%S", "%H.%M", "%H:%M+01:00"]
+
+
+def read(columns, **keys):
+    log = pd.DataFrame(columns)
+    log.assign(load=log.index + 0.5).to_csv("log.csv", index=False)
+    return parse_table(Table(**KEYS, time=tuple(columns), **keys), ".")
+
+
+def is_in_order(table):
+    return (np.diff(table.label.values) == 1).all()
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(k, marks=pytest.mark.full) for k in range(1, 12))])
+def test_a_sorted_log_keeps_its_order_or_gets_a_message(seed):
+    rng = np.random.default_rng(seed)
+    cases = [(format, rng.choice(["D", "7D", "MS"])) for format in DAYS]
+    cases += [(f"{format} {rng.choice(CLOCKS)}", rng.choice(["10min", "5h"])) for format in rng.choice(DAYS, 20)]
+    cases += [(format, "MS") for format in MONTHS] + [(format, "7min") for format in [*CLOCKS, "%I:%M"]]
+    silent = 0
+    for format, step in cases:
+        start = pd.Timestamp("1960") + pd.Timedelta(hours=int(rng.integers(600_000)))
+        times = pd.date_range(start, periods=rng.integers(10, 200), freq=step).strftime(format)
+        try:
+            table = read({"time": times})
+            message = dict(table.warnings).get("time")
+        except ScenarioError as error:
+            message = str(error)
+        if message is None:
+            assert is_in_order(table), (format, times)
+            silent += 1
+        else:
+            assert "time_format" in message or not times.is_unique, (format, message)
+    assert silent > len(cases) / 3
+
+
+@pytest.mark.parametrize(
+    ("format", "start", "step"),
+    [("%y-%m-%d", "2023", "D"), ("%d%m%Y", "2023", "D"), ("%m.%Y", "1949", "MS"), ("%d-%b-%y", "1949", "MS")],
+)
+def test_only_a_stored_run_keeps_a_reading_that_scrambles_the_rows(format, start, step):
+    columns = {"time": pd.date_range(start, periods=365, freq=step).strftime(format)}
+    assert is_in_order(read(columns))
+    assert not read(columns, time_format=format).warnings
+    with loading_saved_scenario(first_format=7):
+        assert not is_in_order(read(columns))
+    assert len(describe_numerical_fixes(scenario(KEYS | {"time": "time"}), 7)) == 1
+
+
+@pytest.mark.parametrize(
+    ("formats", "given"),
+    [
+        ({"Date": "%d/%m/%Y", "Time": "%H.%M.%S"}, None),
+        ({"Time": "%H:%M", "Date": "%Y-%m-%d 00:00:00"}, None),
+        ({"day": "%Y%m%d", "hour": "%H"}, None),
+        ({"year": "%Y.0", "month": "%m", "day": "%d", "hour": "%H"}, None),
+        ({"hour": "%H", "day": "%d", "month": "%b", "year": "%y"}, None),
+        ({"year": "%Y", "day": "%j", "hhmm": "%H%M"}, None),
+        ({"YY": "%Y", "MM": "%m", "DD": "%d", "hh": "%H", "mm": "%M"}, None),
+        ({"a": "%H", "b": "%d", "c": "%Y-%m"}, "%H %d %Y-%m"),
+    ],
+)
+def test_a_time_may_have_several_columns(formats, given):
+    times = pd.date_range("2023-12-30", periods=100, freq="h")
+    columns = {
+        name: times.strftime(code).str.replace(r"^0+(\d+)$", r"\1", regex=True) for name, code in formats.items()
+    }
+    table = read(columns, time_format=given)
+    assert is_in_order(table)
+    assert (np.diff(table.ticks) == 1).all()
+    assert [feature.name for feature in table.features] == ["load"]
+    assert not table.warnings
+
+
+def test_a_date_without_its_hour_is_not_midnight():
+    with pytest.raises(ScenarioError, match=r"data.time.*line 3"):
+        read({"date": ["2024-01-31"] * 3, "clock": ["01:00", "", "03:00"]})
