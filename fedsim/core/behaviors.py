@@ -69,6 +69,13 @@ class Behaviors:
     skips_summary_rows: bool = since(
         "0.4", "A table's last rows of averages and other statistics are skipped, like a row of totals."
     )
+    skips_rows_of_units: bool = since("0.9", "A row of units under a data table's header is skipped.")
+    checks_order_of_times: bool = since(
+        "0.9", "A log's times are read in a format that keeps its rows in order, as for 23-01-31 or 01012023."
+    )
+    carries_readings_forward: bool = since(
+        "0.9", "With `window`, `missing: impute` carries the last reading forward, instead of using one median for all."
+    )
 
     # Reading images and arrays
     ignores_masked_targets: bool = since("0.3", "Losses and metrics ignore a target of -100, as in PyTorch.")
