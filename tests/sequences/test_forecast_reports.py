@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 from sklearn.datasets import load_digits
 from torch import nn
+from typer.testing import CliRunner
 
 import fedsim
-from tests import commands
+from fedsim.cli import app
 from tests.sequences.helpers import BASE, npz, scenario, warnings_of, windows
 from tests.sequences.test_table_windows import LOG, make_log
 
@@ -25,7 +26,9 @@ class Centered(nn.Module):
 
 def print_command(command, data):
     Path("s.yaml").write_text(json.dumps(BASE | {"data": data, "model": {"name": "linear-regression"}}))
-    return " ".join(commands.fedsim(command, "s.yaml").OUT.split())
+    result = CliRunner().invoke(app, [command, "s.yaml"], catch_exceptions=False)
+    assert result.exit_code == 0
+    return " ".join(result.output.split())
 
 
 def test_the_command_data_prints_the_warnings_about_the_data():
