@@ -44,6 +44,9 @@ class ArrowColumn(TextColumn):
     def head(self, count: int) -> ArrowColumn:
         return ArrowColumn(self._array[:count])
 
+    def skip(self, count: int) -> ArrowColumn:
+        return ArrowColumn(self._array[count:])
+
     def concatenate(self, other: TextColumn) -> ArrowColumn:
         chunks = other._array.chunks if isinstance(other, ArrowColumn) else [other.tolist()]
         return ArrowColumn(pa.chunked_array([*self._array.chunks, *chunks], pa.string()))

@@ -33,6 +33,10 @@ class TextColumn:
         """Return the first `count` cells."""
         return TextColumn(lambda: self.tolist()[:count])
 
+    def skip(self, count: int) -> TextColumn:
+        """Return all but the first `count` cells."""
+        return TextColumn(lambda: self.tolist()[count:])
+
     def concatenate(self, other: TextColumn) -> TextColumn:
         """Return these cells, followed by those of `other`."""
         return TextColumn(lambda: self.tolist() + other.tolist())
