@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -66,6 +67,26 @@ def misread_final_semicolons(scenario: Scenario) -> bool:
     except ScenarioError:
         return False
     return has_semicolons and _reads_differently(scenario, _read_table, "strips_final_semicolons")
+
+
+def misread_times(scenario: Scenario) -> bool:
+    """Return whether a log's rows were sorted into another order, or had other breaks."""
+    has_times = isinstance(scenario.data, Table) and scenario.data.time is not None
+    return has_times and _reads_differently(scenario, _read_row_order, "checks_order_of_times")
+
+
+def filled_gaps_with_one_median(scenario: Scenario) -> bool:
+    """Return whether `missing: impute` met a gap in a table with windows."""
+    data = scenario.data
+    if not isinstance(data, Table) or data.window is None or data.missing != "impute":
+        return False
+    before, _ = CHANGES["carries_readings_forward"].formats
+    try:
+        with loading_saved_scenario(first_format=before):
+            table = parse_table(data, scenario.folder)
+    except ScenarioError:
+        return False
+    return bool(table.kept) or any(np.isnan(feature.values).any() for feature in table.features)
 
 
 def classified_masks(scenario: Scenario) -> bool:
@@ -139,6 +160,12 @@ def _read_client_files(scenario: Scenario) -> list[Any]:
 def _read_split(scenario: Scenario) -> list[Any]:
     data = scenario.load_data()
     return [data.order, data.offsets] if isinstance(data, Partitioned) else []
+
+
+def _read_row_order(scenario: Scenario) -> list[Any]:
+    # Under `drop`, all releases keep the same rows.
+    table = parse_table(replace(scenario.data, missing="drop"), scenario.folder)
+    return [table.ticks, table.label.values]
 
 
 def _read_table(scenario: Scenario) -> list[Any]:

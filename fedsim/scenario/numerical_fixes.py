@@ -22,12 +22,14 @@ from fedsim.scenario.checks.needs import walk_configs
 from fedsim.scenario.checks.strategy.privacy import was_epsilon_corrected
 from fedsim.scenario.misread_inputs import (
     classified_masks,
+    filled_gaps_with_one_median,
     left_maps_in_place,
     misread_client_files,
     misread_contact_times,
     misread_directed_edges,
     misread_final_semicolons,
     misread_split_file,
+    misread_times,
 )
 from fedsim.scenario.plugins import collect_plugin_sources
 from fedsim.scenario.scenario import Scenario
@@ -187,6 +189,8 @@ IS_AFFECTED: dict[str, Callable[[Scenario], bool]] = {
     "limits_absent_clients": _let_absent_clients_finish,
     "restores_moved_weights": _flattened_weights_of_frozen_model,
     "solves_spectral_gap": _iterated_for_spectral_gap,
+    "checks_order_of_times": misread_times,
+    "carries_readings_forward": filled_gaps_with_one_median,
     "strips_final_semicolons": misread_final_semicolons,
     "reads_edge_columns": misread_directed_edges,
     "reads_times_in_one_format": misread_contact_times,
