@@ -7,10 +7,9 @@ import numpy as np
 import pytest
 from sklearn.datasets import load_digits
 from torch import nn
-from typer.testing import CliRunner
 
 import fedsim
-from fedsim.cli import app
+from fedsim.cli import main
 from tests.sequences.helpers import BASE, npz, scenario, warnings_of, windows
 from tests.sequences.test_table_windows import LOG, make_log
 
@@ -24,14 +23,18 @@ class Centered(nn.Module):
         return self.head((x - x.mean(1, keepdim=True)).flatten(1))
 
 
-def print_command(command, data):
-    Path("s.yaml").write_text(json.dumps(BASE | {"data": data, "model": {"name": "linear-regression"}}))
-    result = CliRunner().invoke(app, [command, "s.yaml"], catch_exceptions=False)
-    assert result.exit_code == 0
-    return " ".join(result.output.split())
+@pytest.fixture
+def print_command(capsys):
+    def run(command, data):
+        Path("s.yaml").write_text(json.dumps(BASE | {"data": data, "model": {"name": "linear-regression"}}))
+        capsys.readouterr()
+        assert main([command, "s.yaml"]) == 0
+        return " ".join("".join(capsys.readouterr()).split())
+
+    return run
 
 
-def test_the_command_data_prints_the_warnings_about_the_data():
+def test_the_command_data_prints_the_warnings_about_the_data(print_command):
     log = make_log()
     log.assign(load=log.load.mask(log.index == 9))[::-1].to_csv("log.csv", index=False)
     text = print_command("data", LOG | {"time": None, "missing": "drop"})
@@ -42,7 +45,7 @@ def test_the_command_data_prints_the_warnings_about_the_data():
 
 
 @pytest.mark.parametrize("features", [None, ["load"]])
-def test_a_run_and_a_comparison_show_the_naive_forecast(features, quick_studies):
+def test_a_run_and_a_comparison_show_the_naive_forecast(features, quick_studies, print_command):
     make_log()
     test = scenario(LOG).load_data().test
     score = f"mae {np.abs(test.x[:][:, -1, 0] - test.y).mean():.4g}"
