@@ -7,12 +7,12 @@ import fedsim
 from fedsim.analysis.frames import read_rounds_csv
 from fedsim.metrics import METRICS
 from tests.compat.freeze import RELEASES
-from tests.compat.write_files import DEPLOYED, MORE_ROUNDS, ROUNDS, deploy_rule
+from tests.compat.write_files import DEPLOYED, MORE_ROUNDS, ROUNDS, deploy_rule, is_since
 from tests.flower.superlink import read_cohorts
 
 
 @pytest.mark.parametrize("rule", DEPLOYED)
-@pytest.mark.parametrize("release", sorted(path.name for path in RELEASES.iterdir() if path.name >= "0.5"))
+@pytest.mark.parametrize("release", sorted(path.name for path in RELEASES.iterdir() if is_since(path.name, "0.5")))
 @pytest.mark.slow
 def test_a_stored_deployment_continues_to_the_result_of_its_release(release, rule, unpack, monkeypatch):
     monkeypatch.setattr("fedsim.flower.rounds.CONNECTION_WAIT_S", 0.0)

@@ -115,11 +115,10 @@ def test_scenario_keys_keep_their_defaults(release: str) -> None:
 
 def test_keys_added_since_the_last_release_are_marked_later() -> None:
     """Without `field(default=..., metadata=LATER)`, a new key changes the hash of every stored run."""
+    last = max(SNAPSHOTS, key=lambda release: [*map(int, release.split("."))])
     unmarked = [
         f"{name}.{key.name}"
-        for name, before in SNAPSHOTS[max(SNAPSHOTS, key=lambda release: [*map(int, release.split("."))])][
-            "keys"
-        ].items()
+        for name, before in SNAPSHOTS[last]["keys"].items()
         for key in fields(surface.resolve(name))
         if key in surface.keys_of(surface.resolve(name))
         and key.name not in before
