@@ -78,12 +78,10 @@ def choose_engine(
     homes = min(hosts, nodes)
     saved_s += updates_s - (updates_s + replies_s) / homes
     training_s += updates_s
-    estimate = (
-        f"about {training_s:.0f} s of training on one core" if training_s >= 1 else "less than a second of training"
-    )
     if saved_s > 0:
+        estimate = f"an estimated {training_s:.0f} s of training on one core"
         return processes, f"processes x {hosts}: {estimate}; use {{kind: serial}} for one process"
-    return serial, f"serial: {estimate}; use {{kind: processes}} for {hosts} worker processes"
+    return serial, f"serial: likely the fastest here; use {{kind: processes}} for {hosts} worker processes"
 
 
 def _estimate_memory_seconds(experiment: Experiment) -> tuple[float, float]:
