@@ -214,6 +214,7 @@ def test_added_copy_of_a_baseline_gets_its_row_and_nothing_else_is_trained(shipp
     assert [mine[1], *mine[3:]] == [plain[1], *plain[3:]]
     printed = capsys.readouterr()
     assert "Mine & " in printed.out
+    assert printed.err.index("planning") < printed.err.index("expected time")
     assert printed.err.index("expected time") < printed.err.index("card's average") < printed.err.index(" left")
     assert printed.out.count("completed  validation accuracy") == printed.out.count("completed  test accuracy") == 2
 
@@ -394,7 +395,8 @@ def test_progress_counts_only_the_rounds_of_this_call(tmp_path):
     progress = Progress(messages.append, 100)
     (tmp_path / "rounds.csv").write_text("\n" * 21)
     progress.add(tmp_path, 50, resumes=True)
+    progress.report()
     (tmp_path / "rounds.csv").write_text("\n" * 31)
     progress.report()
     progress.finish(tmp_path)
-    assert [text.split()[:3] for text in messages] == [["10", "of", "80"], ["30", "of", "80"]]
+    assert [text.split()[:3] for text in messages] == [["0", "of", "80"], ["10", "of", "80"], ["30", "of", "80"]]

@@ -92,6 +92,7 @@ def reproduce(
         print_scenario_warnings(
             load_paper_reproduction_card(card, collect_scenario_overrides(set_, device), quick=quick)
         )
+        typer.echo("loading the data and planning the runs, which can take minutes for a large card", err=True)
     with exit_on_interrupt_signal():
         result = run(
             card,

@@ -55,6 +55,8 @@ class Progress:
         if 0 < done < total:
             left = (monotonic() - self._began) * (total - done) / done
             self._report(f"{done:,} of {total:,} rounds ({done / total:.0%}), about {format_duration(left)} left")
+        elif expected and not done:
+            self._report(f"0 of {total:,} rounds after {format_duration(monotonic() - self._began)}")
 
     @contextmanager
     def reporting(self) -> Iterator[None]:
