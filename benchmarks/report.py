@@ -43,6 +43,9 @@ def publish(section: str, text: str, should_save: bool) -> None:
 def save(section: str, text: str) -> None:
     """Replace a section of the results page from its first table on."""
     whole = RESULTS.read_text()
+    # A table names its machine only if that differs from the one at the top.
+    if usual := re.search(r"^The machine: (.+)\.$", whole, re.MULTILINE):
+        text = text.replace(f"{usual[1]}; load", "Load")
     found = re.search(rf"^(##+ {re.escape(section)}\n.*?)(?:^\|.*?)?(?=^##|\Z)", whole, re.MULTILINE | re.DOTALL)
     if found is None:
         changed = f"{whole}\n## {section}\n\n{text.strip()}"

@@ -255,7 +255,7 @@ def main() -> None:
     set_reproducible_numerics()
     with TemporaryDirectory() as folder:
         text = measure(Runs(options.cache or Path(folder, "cache.json")))
-    publish("Tuning", text, options.save)
+    publish("Pattern search", text, options.save)
 
 
 if __name__ == "__main__":
