@@ -22,6 +22,7 @@ from fedsim.analysis.views.budgets import TrainingBudgetCurves, build_budget_cur
 from fedsim.analysis.views.chart import Chart, name_methods
 from fedsim.analysis.views.comparison import build_answer, build_comparison_panels, build_details
 from fedsim.core.config.serialization import serialize_config_value
+from fedsim.core.wording import count_noun
 from fedsim.system.terminal import escape_control_characters
 from fedsim.system.versions import read_package_versions
 
@@ -86,12 +87,14 @@ class Comparison(ComparisonStatistics):
         return draw_screen_figure(self.name, name_methods(self.panels, self._results.methods))
 
     def __repr__(self) -> str:
-        return f"Comparison({self.name}: {', '.join(self.labels)}; {len(self.seeds)} seeds; {self.folder})"
+        return (
+            f"Comparison({self.name}: {', '.join(self.labels)}; {count_noun(len(self.seeds), 'seed')}; {self.folder})"
+        )
 
     def _repr_html_(self) -> str:
         name, folder = (escape(escape_control_characters(str(text))) for text in (self.name, self.folder))
         tables = "".join(table.as_html() for table in (build_answer(self), *build_details(self)))
-        return f"<p><b>{name}</b>, {len(self.seeds)} seeds, in <code>{folder}</code></p>{tables}"
+        return f"<p><b>{name}</b>, {count_noun(len(self.seeds), 'seed')}, in <code>{folder}</code></p>{tables}"
 
     def as_json(self) -> dict[str, Any]:
         """Return the results of a strategy comparison as a dict for comparison.json.

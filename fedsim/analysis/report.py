@@ -31,6 +31,7 @@ from fedsim.analysis.views.run import MAX_HEAT_MAPS, chart_clusters, chart_graph
 from fedsim.analysis.views.table import Table, format_hyperparameter_value
 from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.core import ScenarioError
+from fedsim.core.wording import count_noun
 from fedsim.metrics.passwords import hide_passwords
 from fedsim.metrics.registry import get_display_name
 from fedsim.store.database import RunRow, Store
@@ -208,5 +209,7 @@ def build_report(store: Store, rows: Sequence[RunRow], title: str | None = None)
     if not rows:
         raise ScenarioError("a report needs at least one run")
     return Report(
-        store, tuple(rows), title or find_common_scenario_name(row.name for row in rows) or f"{len(rows)} runs"
+        store,
+        tuple(rows),
+        title or find_common_scenario_name(row.name for row in rows) or count_noun(len(rows), "run"),
     )

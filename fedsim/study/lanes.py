@@ -14,6 +14,7 @@ from math import ceil
 
 from fedsim.analysis.run_result import RunResult
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
+from fedsim.core.wording import count_noun
 from fedsim.engine.round.pausable_training import Suspendable
 from fedsim.scenario import Scenario, to_mapping
 from fedsim.scenario.sections import requires_deterministic_gpu_kernels
@@ -82,7 +83,9 @@ class RunBatchingPlan:
         sizes = [len(group) for group in self.groups]
         where = f", on {self.num_processes} processes" if self.num_processes > 1 else ""
         if max(sizes, default=1) == 1:
-            return f"{runs} runs, one after the other" if self.num_processes == 1 else f"{runs} runs{where}"
+            return count_noun(runs, "run") + (
+                ", one after the other" * (runs > 1) if self.num_processes == 1 else where
+            )
         if len(sizes) == 1:
             return f"{runs} runs in one batch"
         counted = sorted(Counter(sizes).items(), reverse=True)

@@ -31,6 +31,7 @@ from fedsim.core import DiskError, Problem, ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.contracts import Vector
 from fedsim.core.run_files import SPOOL_FILE
+from fedsim.core.wording import count_noun
 from fedsim.engine.experiment import build_experiment
 from fedsim.metrics.output_paths import locate_database_from_summary
 from fedsim.participation.processes.full import Full
@@ -90,7 +91,7 @@ def _run_stage(runner: StudyRunner, plan: Sequence[PlannedRun], stage: str) -> l
 
     def start(finished: dict[int, RunResult], _: JobsByIndex) -> None:
         done.update(finished)
-        runner.report(f"{stage}: {len(plan)} runs" + (f", {len(done)} finished before" if done else ""))
+        runner.report(f"{stage}: {count_noun(len(plan), 'run')}" + (f", {len(done)} finished before" if done else ""))
 
     def report_each_tenth(index: int, _: RunResult) -> None:
         done.add(index)
@@ -100,7 +101,7 @@ def _run_stage(runner: StudyRunner, plan: Sequence[PlannedRun], stage: str) -> l
     results = runner.run(plan, start, report_each_tenth)
     empty = [str(result.summary["empty"]) for result in results if "empty" in result.summary]
     for reason in dict.fromkeys(empty):
-        runner.report(f"{stage}: {empty.count(reason)} of {len(plan)} runs trained nothing: {reason}")
+        runner.report(f"{stage}: {empty.count(reason)} of {count_noun(len(plan), 'run')} trained nothing: {reason}")
     return results
 
 

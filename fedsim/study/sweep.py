@@ -18,6 +18,7 @@ from fedsim.analysis.results.paired_statistics import ConfidenceInterval, comput
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.table import format_settings
 from fedsim.core import ScenarioError
+from fedsim.core.wording import count_noun
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
 from fedsim.scenario import Scenario, expand_sweep, slugify
 from fedsim.scenario.lost_values import warn_of_lost_values
@@ -130,7 +131,7 @@ class Sweep:
 
     def __repr__(self) -> str:
         axes = ", ".join(dict.fromkeys(key for point in self.points for key in point.values))
-        return f"Sweep({len(self.points)} runs over {axes}; {self.folder})"
+        return f"Sweep({count_noun(len(self.points), 'run')} over {axes}; {self.folder})"
 
     def _repr_html_(self) -> str:
         table = self.table.astype(object)

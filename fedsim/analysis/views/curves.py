@@ -31,6 +31,7 @@ from fedsim.analysis.results.variance import AVERAGED, is_estimate
 from fedsim.analysis.results.x_axis import get_metric_for_axis, locate_rounds
 from fedsim.analysis.views.chart import AxisOptions, MetricSubplot, needs_log_x_axis
 from fedsim.core import ScenarioError
+from fedsim.core.wording import count_noun
 from fedsim.metrics.registry import get_metric_bounds
 from fedsim.metrics.validity import is_global_model_untrained
 from fedsim.scenario.figure import ROUND, Figure
@@ -59,7 +60,7 @@ class MetricCurvesFigure:
     def title(self) -> str:
         """The figure's title: the given one, the scenario name that the runs share, or else the number of runs."""
         name = find_common_scenario_name(row.name for row in self.rows if row.name)
-        return self.config.title or name or f"{len(self.rows)} runs"
+        return self.config.title or name or count_noun(len(self.rows), "run")
 
     @cached_property
     def _x_key(self) -> str | None:

@@ -9,6 +9,7 @@ import typer
 
 from fedsim.cli.options import SetOption
 from fedsim.core import ScenarioError
+from fedsim.core.wording import count_noun
 
 if TYPE_CHECKING:
     from fedsim.scenario import Scenario
@@ -106,18 +107,10 @@ def _summarize(scenario: Scenario) -> str:
     # Loading fills in no nodes if only the data gives the number of clients.
     if scenario.engine.nodes is None and suits_one_node(scenario):
         hashed = replace(scenario, engine=replace(scenario.engine, nodes=1))
-    clients = (
-        "clients set by the data"
-        if scenario.num_clients is None
-        else _format_count_with_noun(scenario.num_clients, "client")
-    )
-    parts = [f"hash {scenario_hash(hashed)[:8]}", clients, _format_count_with_noun(scenario.rounds, "round")]
+    clients = "clients set by the data" if scenario.num_clients is None else count_noun(scenario.num_clients, "client")
+    parts = [f"hash {scenario_hash(hashed)[:8]}", clients, count_noun(scenario.rounds, "round")]
     if scenario.origin is not None and scenario.origin.search is not None:
-        parts.append(_format_count_with_noun(scenario.origin.search.options.trials, "trial"))
+        parts.append(count_noun(scenario.origin.search.options.trials, "trial"))
     if scenario.sweep:
-        parts.append(_format_count_with_noun(len(expand_sweep(scenario)), "run"))
+        parts.append(count_noun(len(expand_sweep(scenario)), "run"))
     return ", ".join(parts)
-
-
-def _format_count_with_noun(number: int, noun: str) -> str:
-    return f"{number:,} {noun}" + ("s" if number != 1 else "")

@@ -29,6 +29,7 @@ from fedsim.cli.study.progress import (
     print_scenario_warnings,
 )
 from fedsim.cli.study.progress_line import ProgressLine
+from fedsim.core.wording import count_noun
 
 if TYPE_CHECKING:
     from fedsim.analysis.comparison import Comparison
@@ -237,7 +238,9 @@ def _print_answer(study: Comparison | ComparisonGrid, details: bool) -> None:
     files = [path.name + "/" * path.is_dir() for pattern in patterns for path in sorted(study.folder.glob(pattern))]
     folder = study.folder.relative_to(Path.cwd()) if study.folder.is_relative_to(Path.cwd()) else study.folder
     reused = sum(entry.outcome.was_reused for entry in study.entries)
-    typer.echo(f"{folder}/: {len(study.entries)} runs" + f", {reused} of them finished before" * bool(reused))
+    typer.echo(
+        f"{folder}/: {count_noun(len(study.entries), 'run')}" + f", {reused} of them finished before" * bool(reused)
+    )
     hint = "" if details else "; --details prints the other tables"
     typer.echo("\n".join(wrap_line(f"  {', '.join(files)}{hint}", ANSWER_WIDTH, "  ")))
 
@@ -249,7 +252,7 @@ def print_failed_or_empty_runs(comparison: Comparison, setting: str = "") -> Non
     print_failed_runs((name, outcome) for name, outcome in runs if outcome.exit_code)
     print_runs_without_clients(runs)
     if missing := comparison.runs_missing_from_database:
-        count = f"{len(missing)} of {len(comparison.entries)} runs are not in the results database"
+        count = f"{len(missing)} of {count_noun(len(comparison.entries), 'run')} are not in the results database"
         typer.echo(f"{count}, so their probes and round 0 are missing; pass --overwrite to rerun them", err=True)
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fedsim.cli.options import ScenarioArgument, SetOption, print_table
+from fedsim.core.wording import count_noun
 
 if TYPE_CHECKING:
     from fedsim.scenario import Scenario
@@ -56,7 +57,7 @@ def _print_studies(scenario: Scenario, probe_rounds: int) -> None:
         try:
             if (size := count(scenario)) is None:
                 continue
-            typer.echo(f"\nstudy   `fedsim {command}`: {size.num_runs:,} runs ({size.description})")
+            typer.echo(f"\nstudy   `fedsim {command}`: {count_noun(size.num_runs, 'run')} ({size.description})")
             study = estimate_study(size, probe_rounds)
         except ScenarioError as error:  # The single run is still valid.
             typer.echo(f"warning: `fedsim {command}` cannot be estimated:\n{error}", err=True)

@@ -25,6 +25,7 @@ from fedsim.cli.study.progress import (
     print_runs_without_clients,
     print_scenario_warnings,
 )
+from fedsim.core.wording import count_noun
 
 if TYPE_CHECKING:
     from fedsim.analysis.views.table import Table
@@ -94,7 +95,8 @@ def _describe_best_trial(result: Sweep) -> str:
     if number is None or result.best is None:
         return f"no trial finished ({counts})"
     settings, value = format_settings(result.best), result.scorer.trials[number].value
-    return f"best of {len(statuses)} trials ({counts}): trial {number}, {settings}: {result.scorer.metric} {value:.4g}"
+    heading = f"best of {count_noun(len(statuses), 'trial')} ({counts})"
+    return f"{heading}: trial {number}, {settings}: {result.scorer.metric} {value:.4g}"
 
 
 def _build_sweep_results_table(result: Sweep) -> Table:

@@ -10,6 +10,7 @@ from pathlib import Path
 from fedsim.analysis.cards.records import RECORDS_FILE, RecordKey, RunRecord, append_record, read_records
 from fedsim.analysis.run_result import NOT_RUN, SUCCESS_STATUSES, RunResult
 from fedsim.core import ScenarioError
+from fedsim.core.wording import count_noun
 from fedsim.metrics.doubts import REMEMBERED
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.sampling_summary import get_section
@@ -104,9 +105,11 @@ class CardJournal:
             else:
                 reasons["the protocol differs from that of the shipped results"] += 1
         if quoted := len(runs) - reasons.total():
-            self.report(f"quoting {quoted} runs of the baselines from the shipped results")
+            self.report(f"quoting {count_noun(quoted, 'run')} of the baselines from the shipped results")
         for reason, count in reasons.items():
-            self.report(f"training {count} runs of the baselines, unless they have finished here: {reason}")
+            self.report(
+                f"training {count_noun(count, 'run')} of the baselines, unless they have finished here: {reason}"
+            )
 
     def explain_unused_records(self, runs: Sequence[PlannedRun]) -> None:
         """Say how many records in `file` are of other runs than the card's."""
@@ -115,8 +118,8 @@ class CardJournal:
         protocols = set(map(hash_protocol, runs))
         if count := sum(record.protocol not in protocols for record in records.values()):
             self.report(
-                f"{self._file}: {count} of its {len(records)} runs have another protocol or seed; they stay in the "
-                "file, but are not used"
+                f"{self._file}: {count} of its {count_noun(len(records), 'run')} have another protocol or seed; "
+                "they stay in the file, but are not used"
             )
 
     def announce(self, runs: Sequence[PlannedRun], round_s: float, cores: int, *, overwrite: bool) -> None:
@@ -127,7 +130,7 @@ class CardJournal:
         self.progress = Progress(self.report, rounds)
         cores = max(1, min(cores, len(missing)))
         expected = f"about {format_duration(rounds * round_s / cores)} on {cores} core{'s' * (cores > 1)}"
-        self.report(f"expected time: {expected}, to train {len(missing)} of {len(runs)} runs")
+        self.report(f"expected time: {expected}, to train {len(missing)} of {count_noun(len(runs), 'run')}")
         if missing:
             self.report("that is the card's average; a slower method or machine can take several times as long")
 
