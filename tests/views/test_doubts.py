@@ -3,6 +3,7 @@
 import json
 from dataclasses import replace
 
+import pandas as pd
 import pytest
 
 import fedsim
@@ -15,7 +16,7 @@ from fedsim.analysis.views.dashboard import Drawing
 from fedsim.cli import main
 from fedsim.engine.run.run import execute_run
 from fedsim.metrics import RunEnded
-from fedsim.metrics.doubts import IGNORED_DESIGN, IGNORED_WORK, RESCALED
+from fedsim.metrics.doubts import IGNORED_DESIGN, IGNORED_WORK, PLAIN_STEPS, REMEMBERED, RESCALED
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.summary import read_summary, write_summary
 from fedsim.scenario import dump, from_dict
@@ -97,7 +98,14 @@ def test_stored_runs_of_0_7_are_marked_also_after_a_resume(unpack, capsys):
         (FEW_STEPS, 1, {BIAS}),
         (DOUBTFUL, 1, {BIAS, VARIANCE}),
         ({"client": {"lr_decay": 0.5}, "strategy": "fedavg"}, 1, set()),
-        ({"participation": {"kind": "cyclic", "probabilities": 0.5, "period": 4, "phase": "uniform"}}, 1, set()),
+        (
+            {
+                "participation": {"kind": "cyclic", "probabilities": 0.5, "period": 4, "phase": "uniform"},
+                "strategy": "fedavg",
+            },
+            1,
+            set(),
+        ),
         ({"participation": {"kind": "full", "select": {"how": "oldest", "size": 2}}}, 1, {VARIANCE}),
         ({"participation": "full", "groups": {"a": {"size": 2}, "b": {"joins_at": 2}}}, 1, {VARIANCE}),
     ],
@@ -106,7 +114,8 @@ def test_the_settings_of_an_earlier_run_decide_its_marks(changes, largest, expec
     summary = {"client_sizes": {"min": 1, "max": largest}, VARIANCE: {"mean": 1.0}}
     row = describe_run(tmp_path, summary, dump(from_dict(TOY | changes)))
     assert set(RecordedRun(row).doubts) == expected
-    assert not RecordedRun(replace(row, summary=summary | {BIAS: {}})).doubts
+    checked = RecordedRun(replace(row, summary=summary | {BIAS: {}})).doubts
+    assert all(doubt.startswith(REMEMBERED) for doubt in checked.values())
 
 
 @pytest.mark.slow
@@ -147,3 +156,59 @@ def test_a_card_marks_its_cells_and_names_no_winner_by_a_marked_metric(first, tm
     (table,) = reproduce(str(tmp_path / "card.yaml"), out=tmp_path / "card", parallel=1).summary_tables
     assert [str(row).count("(unreliable)") for row in table.rows] == [0, len(card["columns"]) - 1]
     assert ("not ranked" in table.title) == (first == BIAS)
+
+
+CHAIN = {"participation": {"kind": "markov", "probabilities": 0.9}}
+
+
+@pytest.mark.parametrize(
+    ("changes", "subject", "doubt"),
+    [(CHAIN, VARIANCE, REMEMBERED), ({"strategy": "gossip", "client": {"momentum": 0.9}}, BIAS, PLAIN_STEPS)],
+)
+def test_a_run_of_0_8_gets_the_mark_of_a_new_run(changes, subject, doubt, tmp_path):
+    run = fedsim.run(TOY | changes, out=tmp_path / "run")
+    (row,) = read_run_folders([run.folder])
+    written = row.summary[subject].pop("unreliable")
+    assert written.startswith(doubt)
+    assert RecordedRun(row).doubts == {subject: written}
+
+
+def test_a_marked_metric_can_be_a_target(tmp_path):
+    run = fedsim.run(TOY | DOUBTFUL, out=tmp_path / "run")
+    assert fedsim.table([run.folder], target=f"{BIAS}=0.3")["rounds_to_target", "mean"].item() == 1
+    assert RESCALED in fedsim.table([run.folder], target=f"{BIAS}=0.3", format="csv")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
+def test_the_probe_takes_the_place_of_a_marked_estimate(tmp_path):
+    entries = [
+        {"name": "fedvarp", "server_lr": 2},
+        {"name": "unprobed", "strategy": "mifa", "probe": None},
+        "gossip",
+        {"name": "variant", "strategy": "gossip"},
+    ]
+    scenario = TOY | CHAIN | {"rounds": 4, "compare": entries, "probe": {"every": 2, "draws": 20, "family": ["mifa"]}}
+    study = fedsim.compare(scenario, seeds=1, out=tmp_path / "study", parallel=1)
+    assert [bool(entry.outcome.summary["probe"]) for entry in study.entries] == [True, False, False, False]
+    probed = study.rounds.query("metric == 'probe_variance.this'")["value"]
+    scaled = pytest.approx(4 * probed.mean())
+    for name in "comparison.csv", "table.csv":
+        frame = pd.read_csv(study.folder / name)
+        assert frame[VARIANCE][0] == scaled
+        assert frame[f"{VARIANCE}_source"].notna().tolist() == [True, False, False, False]
+        assert frame[f"{VARIANCE}_unreliable"].notna().tolist() == [False, True, False, False]
+    first, second, *_ = json.loads((study.folder / "comparison.json").read_text())["strategies"]
+    assert first["measures"][VARIANCE]["source"] == "probe"
+    assert REMEMBERED in second["measures"][VARIANCE]["unreliable"]
+    outcome = study.entries[0].outcome
+    assert fedsim.table([outcome.folder], metrics=[VARIANCE])[VARIANCE, "mean"].item() == scaled
+    with Store(study.folder / "fedsim.db") as store:
+        page = build_run_page(store, outcome.summary["run"], Drawing(), [VARIANCE])
+        assert all(
+            "from the probe" in str(part) and "unreliable" not in str(part)
+            for part in (page["latest"], page["charts"][0])
+        )
+        runs = read_results(store, [outcome.summary["run"]]).runs
+        assert Drawing().average(runs, runs.runs, VARIANCE).mean[-1] == scaled
+        assert str(4 * probed.mean())[:6] in Client(create_app(store), "localhost").get("/api/groups").text
