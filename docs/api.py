@@ -19,6 +19,7 @@ import fedsim
 from fedsim import core, flower
 from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.comparison_grid import ComparisonGrid
+from fedsim.analysis.explanation import Explanation
 from fedsim.analysis.phase.map import PhaseMap
 from fedsim.compat.tables import RENAMED
 from fedsim.study.sweep import Sweep
@@ -36,7 +37,7 @@ ESSENTIALS = ("run", "Run", "compare", "Comparison", "Rule", "Cohort", "LinearSu
 """The names that most users need. They come first, in this order."""
 INTRODUCTIONS = {
     "fedsim": "The other functions and classes.",
-    "Study results": "The results of `compare`, `sweep` and `phase`. A notebook displays each as a table.",
+    "Study results": "The results of `compare`, `explain`, `sweep` and `phase`. A notebook displays each as a table.",
     "fedsim.flower": "Strategies for your own ServerApp. See [Use fedsim with Flower](../how-to/flower.md).",
     "fedsim.core": "The interfaces for custom strategies, participation processes and local training.",
 }
@@ -50,7 +51,7 @@ def build_pages() -> dict[str, str]:
     top_level = _collect_exports(fedsim)
     sections = {
         "fedsim": top_level,
-        "Study results": {cls.__name__: cls for cls in (Comparison, ComparisonGrid, Sweep, PhaseMap)},
+        "Study results": {cls.__name__: cls for cls in (Comparison, ComparisonGrid, Explanation, Sweep, PhaseMap)},
         "fedsim.flower": _collect_exports(flower),
         "fedsim.core": {name: member for name, member in _collect_exports(core).items() if name not in top_level},
     }

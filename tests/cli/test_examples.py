@@ -23,6 +23,7 @@ ROOT = Path(__file__).parents[2]
 SHORTER = {
     "compare": ["--parallel", "1"],
     "sweep": ["--parallel", "1"],
+    "explain": ["--parallel", "1"],
     "phase": ["--parallel", "1", "--seeds", "2", "--probes", "1"],
     "reproduce": ["--parallel", "1", "--set", "rounds=2"],
 }

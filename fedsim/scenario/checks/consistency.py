@@ -176,7 +176,8 @@ def check_participation_probabilities_known(
 def _is_participation_rate_unknown(data: Any, participation: Participation, folder: str) -> bool:
     count = data.num_clients
     if count is None or participation.kind in ("schedule", "trace"):
-        return participation.kind in ("schedule", "trace")
+        is_told = getattr(participation, "known_probabilities", None) is not None
+        return participation.kind in ("schedule", "trace") and not is_told
     # Use placeholder labels and a small population: neither decides whether the probabilities are known. Fall back
     # to the true size if the config lists individual clients.
     for size in (min(count, 1000), count):

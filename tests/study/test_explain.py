@@ -1,0 +1,186 @@
+"""`fedsim explain` changes only who takes part when, and blames the right cause."""
+
+import json
+
+import numpy as np
+import pandas as pd
+import pytest
+from scipy import stats
+
+import fedsim
+from fedsim.analysis.explanation import write_explanation_files
+from fedsim.cli import main
+from fedsim.core import ScenarioError
+from fedsim.run_folder.reader import read_folder, read_settings
+
+N = 8
+TOY = {
+    "name": "toy",
+    "rounds": 12,
+    "data": {"dataset": "quadratic", "centers": [[-1.0]] * (N // 2) + [[1.0]] * (N // 2)},
+    "model": {"name": "point", "init": [0.0]},
+    "client": {"lr": 0.05, "local_steps": 1},
+    "participation": {"kind": "markov", "probabilities": 0.5, "activation": 0.3},
+    "evaluate": {"every": 1000},
+    "engine": {"kind": "serial", "nodes": 1},
+}
+UNEQUAL = [0.9] * (N // 2) + [0.1] * (N // 2)
+SCHEDULES = ["actual", "shuffled_rounds", "shuffled_clients", "full"]
+
+
+@pytest.fixture
+def explain(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedsim.study.explain.write_explanation_files", lambda explanation: None)
+    return lambda changes, seeds=1, **options: fedsim.explain(
+        TOY | changes, seeds=seeds, out=tmp_path / "out", parallel=1, **options
+    )
+
+
+def list_runs(explanation, position=0):
+    return [comparison.entries[position].outcome for comparison in explanation.comparisons[""].values()]
+
+
+def read_matrix(run):
+    matrix = np.zeros((run.summary["rounds"], N), int)
+    vectors = read_folder(run.folder).vectors
+    for round, row in enumerate(matrix, 1):
+        row[vectors[round]["participants"]] = 1
+    return matrix
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("participation", "larger"),
+    [
+        ({"kind": "schedule", "cohorts": [[0, 1, 2, 3]] * 40 + [[4, 5, 6, 7]] * 40}, "timing"),
+        ({"kind": "bernoulli", "probabilities": UNEQUAL}, "unequal participation"),
+        ({"kind": "uniform", "size": 4}, ""),
+    ],
+)
+def test_the_cause_that_a_process_has_gets_the_blame(participation, larger, explain):
+    explanation = explain({"participation": participation, "rounds": 80}, seeds=None)
+    row = explanation.table.loc["FedAvg"]
+    assert row["larger"] == larger
+    assert (f"the larger cost is {larger}" if larger else "do not decide") in str(explanation)
+    scores = explanation.scores.pivot_table("score", "seed", "schedule")
+    assert len(scores) == 5
+    for cause, before, after in zip(["timing", "unequal_participation"], SCHEDULES, SCHEDULES[1:], strict=False):
+        interval = stats.ttest_rel(scores[before], scores[after]).confidence_interval(1 - 0.05 / 3)
+        assert (row[f"{cause}_low"], row[f"{cause}_high"]) == pytest.approx(tuple(interval))
+        assert (interval.low > 0) == (cause == larger.replace(" ", "_"))
+
+
+FLEETS = {
+    "deadline, faults and groups": {
+        "devices": {"steps_per_s": 3, "jitter": 1, "deadline_s": 1},
+        "faults": {"crash": 0.2},
+        "on_client_error": "drop",
+        "groups": {
+            "late": {"size": 3, "joins_at": 5, "client": {"local_steps": 2}},
+            "early": {"leaves_at": 9, "participation": "full", "devices": {"steps_per_s": 2}},
+        },
+    },
+    "invitations": {
+        "participation": {"kind": "full", "select": {"how": "oldest", "size": 3}},
+        "devices": {"invite": 2},
+    },
+    "gossip": {"strategy": {"name": "gossip", "preset": "churn"}},
+    "attackers": {"attack": {"kind": "sign_flip", "clients": [0], "presence": "always"}},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("changes", FLEETS.values(), ids=FLEETS)
+def test_the_shuffles_keep_the_counts_and_sizes_of_the_repliers(changes, explain):
+    runs = list_runs(explain(changes, full=True))
+    actual, rounds, clients, full = map(read_matrix, runs)
+    assert sorted(rounds.tolist()) == sorted(actual.tolist())
+    assert clients.sum(axis=1).tolist() == rounds.sum(axis=1).tolist()
+    assert actual.tolist() != rounds.tolist() != clients.tolist()
+    assert full.all()
+    if "groups" in changes:
+        assert {read_settings(run.folder)["groups"]["late"]["client"]["local_steps"] for run in runs} == {2}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("told", ["known", UNEQUAL], ids=["known", "listed"])
+def test_a_rule_is_told_the_probabilities_of_each_schedule(told, explain):
+    strategy = {"name": "fedavg", "normalise": "inverse_probability", "probabilities": told}
+    changes = {"strategy": strategy, "participation": {"kind": "bernoulli", "probabilities": UNEQUAL}}
+    runs = list_runs(explain(changes | {"model": {"name": "point", "init": [3.0]}}, full=True))
+    for run, p in zip(runs, [UNEQUAL, UNEQUAL, 0.5, 1], strict=True):
+        x = 3.0
+        for row in read_matrix(run):
+            x -= 0.05 * np.mean(row / p * (x - np.ravel(TOY["data"]["centers"])))
+        assert run.final["distance"] == pytest.approx(abs(x), rel=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
+def test_tuned_settings_held_out_clients_and_the_split_stay_as_in_a_comparison(explain, tmp_path):
+    changes = {
+        "rounds": 4,
+        "data": {"dataset": "digits", "clients": N},
+        "model": "linear",
+        "strategy": "fedstale",
+        "evaluate": {"held_out": 0.25, "clients": "all"},
+        "tune": {"grid": {"client.lr": [1e-5, 0.3]}, "seeds": 1},
+    }
+    explanation = explain(changes, full=True)
+    runs = list_runs(explanation)
+    settings = [read_settings(run.folder) for run in runs]
+    assert all(one["client"]["lr"] == 0.3 and one["data"] == settings[0]["data"] for one in settings)
+    assert sum(map(read_matrix, runs)).any(axis=0).sum() == 6
+    assert "tuned on the actual schedule" in str(explanation)
+    assert explanation.table["small_cohorts"].item() == runs[3].final["test_accuracy"] - runs[2].final["test_accuracy"]
+    (compared,) = fedsim.compare(TOY | changes, seeds=1, out=tmp_path / "compared", overwrite=True, parallel=1).entries
+    assert compared.outcome.summary["params_sha256"] == runs[0].summary["params_sha256"]
+
+
+@pytest.mark.slow
+def test_the_command_writes_its_files_survives_divergence_and_reuses_runs(explain, tmp_path, monkeypatch, capsys):
+    changes = {"compare": ["fedavg", {"name": "wild", "client": {"lr": 1e30}}], "across": {"rounds": [5, 6]}}
+    first = explain(changes)
+    monkeypatch.setattr("fedsim.study.explain.write_explanation_files", write_explanation_files)
+    (tmp_path / "s.yaml").write_text(json.dumps(TOY | changes))
+    code = main(["explain", str(tmp_path / "s.yaml"), "--seeds", "1", "--parallel", "1", "--out", str(first.folder)])
+    assert code == first.exit_code != 0
+    printed = capsys.readouterr().out
+    assert "8 runs, 6 of them finished before" in printed
+    assert "wild, 5: a score is missing" in printed
+    scores = pd.read_csv(first.folder / "explanation.csv")
+    assert [*scores] == ["method", "seed", "schedule", "score"]
+    assert scores["schedule"].tolist() == SCHEDULES[:3] * 4
+    assert scores["score"].isna().tolist() == scores["method"].str.startswith("wild").tolist()
+    assert (first.folder / "explanation.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_without_absence_nothing_is_trained_again(explain):
+    explanation = explain({"participation": "full"})
+    assert len(explanation.runs) == 1
+    assert explanation.table["timing"].item() == 0
+
+
+REFUSED = {
+    "participation.select": {"participation": {"kind": "full", "select": {"how": "oort", "size": 2}}},
+    "devices.late": {"devices": {"deadline_s": 1, "late": "partial"}},
+    "server.kind": {"server": {"kind": "buffered", "buffer": 2, "concurrency": 4}, "strategy": "fedbuff"},
+    "privacy.delta": {"privacy": {"kind": "local", "clip": 1, "noise": 1, "delta": 1e-5}},
+    "topology.round_s": {
+        "compare": ["fedavg", {"name": "gossip", "topology": {"kind": "edges", "path": "contacts.csv", "round_s": 1}}]
+    },
+    "asynchronous.interval": {"strategy": {"name": "gossip", "asynchronous": {"interval": [1, 3]}}},
+    "strategy.options": {
+        "strategy": {"name": "stock", "flower": "FedAvg", "options": {"fraction_train": 0.5}},
+        "engine": {"kind": "serial", "nodes": N},
+    },
+}
+
+
+@pytest.mark.parametrize("key", REFUSED)
+def test_a_shuffle_that_would_change_something_else_is_refused(key, explain, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "contacts.csv").write_text("source,target,time\n" + "".join(f"{k},{k + 1},{k}\n" for k in range(N - 1)))
+    with pytest.raises(ScenarioError, match=f"{key}: `explain`"):
+        explain(REFUSED[key])
+    assert not (tmp_path / "out").exists()
