@@ -166,8 +166,16 @@ def build_process_and_clock(
     if devices is None:
         return participation.process(world), None
     clock = replace(devices.build_clock(world), draws_lots=get_behaviors().draws_lots_for_ties)
+    participation, clock = invite_more(participation, devices, clock, world)
+    return participation.process(world), clock
+
+
+def invite_more(
+    participation: Participation, devices: Devices, clock: VirtualClock, world: EnvironmentInfo
+) -> tuple[Participation, VirtualClock]:
+    """Enlarge the draws by `devices.invite`, and tell the clock how many replies to keep."""
     if devices.invite == 1:
-        return participation.process(world), clock
+        return participation, clock
     if (size := _get_size(participation)) is not None:
         invited = devices.count_invited_clients(size)
         if invited > world.num_clients:
@@ -177,7 +185,7 @@ def build_process_and_clock(
         clock = replace(clock, target_cohort_size=size)
     elif isinstance(participation, Groups) and get_behaviors().invites_within_groups:
         participation, clock = _invite_within_groups(participation, devices, clock, world)
-    return participation.process(world), clock
+    return participation, clock
 
 
 def _invite_within_groups(

@@ -13,6 +13,8 @@ part independently and a client's contribution does not depend on the other part
 v = sum_i s_i h_i + X_i (c_i delta_i + t_i h_i) with X_i ~ Bernoulli(p_i) gives
 E v = sum_i s_i h_i + p_i (c_i delta_i + t_i h_i) and variance sum_i p_i (1 - p_i) ||c_i delta_i + t_i h_i||^2.
 
+The round's actual update has the *error* ||v - g||^2, which needs no draws.
+
 Privacy noise N(0, s^2 I) is drawn again for every cohort and passed through the rule's step, so the variance of the
 run's own strategy includes it. The closed form, for a step that uses the sum unchanged, adds d s^2.
 
@@ -50,7 +52,9 @@ from fedsim.models.lora.factors import AdapterLayout
 from fedsim.participation.buffered.arrival_schedule import UpdateArrivalSchedule
 from fedsim.participation.buffered.schedule_lookahead import AsyncCohortLookahead
 from fedsim.participation.cohort_resampling import get_probabilities_if_clients_independent, make_cohort_sampler
+from fedsim.participation.devices import invite_more
 from fedsim.participation.held_out_clients import draw_held_out_clients
+from fedsim.participation.simulator import ParticipationSimulator
 from fedsim.plugins.errors import PluginError
 from fedsim.plugins.extension_point import PluginConfig, copy_value_if_passed_to_plugin
 from fedsim.privacy.noise import GaussianSumNoise
@@ -335,10 +339,14 @@ def compute_exact_bias_and_variance(
 
 @dataclass(frozen=True)
 class ProbeResult:
-    """The bias and variance of each probed strategy, and the squared norm of the full-participation update."""
+    """The bias and variance of each probed strategy, and the squared norm of the full-participation update.
+
+    `measure_error` gives the squared distance of a server's update from that one.
+    """
 
     estimates: Mapping[str, ProbeEstimate]
     full_update_squared_norm: float
+    measure_error: Callable[[Vector], float] | None = None
 
     def to_metrics(self) -> dict[str, float]:
         """Return the bias and variance of all probed strategies as metrics by name."""
@@ -363,6 +371,7 @@ class BiasVarianceProbe:
         size: int,
         adapters: AdapterLayout | None = None,
         arrivals: UpdateArrivalSchedule | None = None,
+        simulator: ParticipationSimulator | None = None,
     ) -> None:
         assert scenario.probe is not None
         self.interval, self.num_draws = scenario.probe.every, scenario.probe.draws
@@ -375,30 +384,25 @@ class BiasVarianceProbe:
         self._unprojected = RandomProjection(info.seed, size, exact=True)
         self.noise = privacy.build_server_noise(scenario, population)
         self.independent_probabilities: Vector | None = None
-        self._draw_cohorts: Callable[[int], list[Cohort]]
-        if arrivals is None:
-            faults, probabilities = (
-                scenario.faults,
-                get_probabilities_if_clients_independent(scenario.effective_participation, info),
-            )
-            sample_cohort = make_cohort_sampler(scenario.effective_participation, info, faults)
-            held_out = draw_held_out_clients(scenario.evaluate.held_out, info.num_clients, info.seed)
-
-            def draw_cohorts(round: int) -> list[Cohort]:
-                drawn = (sample_cohort(round, draw) for draw in range(self.num_draws))
-                return [Cohort(round, clients[~held_out[clients]]) for clients in drawn]
-
-            self._draw_cohorts = draw_cohorts
+        self._lookahead = None if arrivals is None else AsyncCohortLookahead(arrivals, self.num_draws)
+        participation = scenario.effective_participation
+        if scenario.devices is not None and simulator is not None and simulator.clock is not None:
+            participation, _ = invite_more(participation, scenario.devices, simulator.clock, info)
+        held_out = draw_held_out_clients(scenario.evaluate.held_out, info.num_clients, info.seed)
+        self._sample_cohort = make_cohort_sampler(participation, info, scenario.faults, simulator, held_out)
+        if arrivals is None and not (scenario.devices is not None and scenario.devices.can_drop_clients):
+            probabilities = get_probabilities_if_clients_independent(participation, info)
             if probabilities is not None:
-                probabilities = probabilities[population.training_clients]
-            self.independent_probabilities = (
-                probabilities if probabilities is None or faults is None else probabilities * faults.success_probability
-            )
-        else:
-            self._draw_cohorts = AsyncCohortLookahead(arrivals, self.num_draws).sample
+                success = 1.0 if scenario.faults is None else scenario.faults.success_probability
+                self.independent_probabilities = probabilities[population.training_clients] * success
         self.has_explicit_rules = scenario.probe.family is not None
         rules = select_probed_rules(scenario.probe.family, scenario.probe.betas, population, buffered=bool(arrivals))
         self.compared_rules = {tag: renumber_options(rule, population) for tag, rule in rules.items()}
+
+    def _draw_cohorts(self, round: int) -> list[Cohort]:
+        if self._lookahead is not None:
+            return self._lookahead.sample(round)
+        return [Cohort(round, self._sample_cohort(round, draw)) for draw in range(self.num_draws)]
 
     def initialize_compared_rules(
         self, params: Parameters | None = None, layout: Layout | None = None
@@ -472,6 +476,8 @@ class BiasVarianceProbe:
         if adapters.lora.updates_base_weights:
             embedded = embed_lora_updates_as_vectors(adapters, params, np.concatenate([fresh, stale]))
             model = compare(embedded[: len(fresh)], embedded[len(fresh) :], self._unprojected)
+            # The server's update lacks what these methods add to the base weights.
+            model = replace(model, measure_error=None)
         else:
             distances = LoraUpdateDistanceMeasure(adapters, params, self.rule.get_server_lr(round))
             model = compare(fresh, stale, self._unprojected, distances)
@@ -479,7 +485,7 @@ class BiasVarianceProbe:
             tag: estimate.with_lora_factor_bias_and_variance(factors.estimates[tag])
             for tag, estimate in model.estimates.items()
         }
-        return ProbeResult(estimates, model.full_update_squared_norm)
+        return replace(model, estimates=estimates)
 
     def measure_staleness_error(self, grid: NodeGrid, state: ServerState, buffer: Cohort) -> float:
         """Return the squared error in an asynchronous server's next mean update that comes from stale client models.
@@ -572,7 +578,12 @@ class BiasVarianceProbe:
             estimates[tag] = estimate_bias_and_variance(np.stack(updates), target, distances)
             if exact is not None:
                 estimates[tag] = replace(estimates[tag], bias2_exact=exact[0], variance_exact=exact[1])
-        return ProbeResult(estimates, distances.compute_squared_norm(target))
+
+        def measure_error(update: Vector) -> float:
+            row = self._zero_frozen_lora_factor(update, round).astype(np.float32)[None]
+            return distances.compute_sample_distances(sketch.apply(row), target)[0]
+
+        return ProbeResult(estimates, distances.compute_squared_norm(target), measure_error)
 
     def _zero_frozen_lora_factor(self, update: Vector, round: int) -> Vector:
         return update if self.adapters is None else zero_frozen_lora_factor(self.adapters, update, round)

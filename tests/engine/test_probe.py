@@ -97,13 +97,6 @@ def test_probe_supports_stateless_rules_and_markov_participation(tmp_path: Path)
     assert run.summary["probe"]["mifa"]["variance"] < run.summary["probe"]["fedavg_population"]["variance"]
 
 
-@pytest.mark.parametrize("participation", [{"kind": "schedule", "cohorts": [[0, 1], [2]]}])
-def test_fixed_schedule_cannot_be_probed(participation: Any, tmp_path: Path) -> None:
-    fixed = {**SCENARIO, "participation": participation, "strategy": {"name": "fedavg"}}
-    with pytest.raises(ScenarioError, match=r"probe: .* schedule"):
-        fedsim.run(from_dict(fixed), out=tmp_path / "run")
-
-
 @pytest.mark.parametrize("strategy", [{"name": "fisher"}, {"name": "fedavg", "correction": {"name": "fedadmm"}}])
 def test_rules_that_aggregate_other_vectors_cannot_be_probed(strategy: dict[str, Any]) -> None:
     with pytest.raises(ScenarioError, match=r"probe: .* vectors "):

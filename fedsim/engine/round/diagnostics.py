@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from time import perf_counter
 from typing import Any
@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.aggregation_requests import DELTA
+from fedsim.core.contracts import Vector
 from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.server_loop import ServerLoop
@@ -27,6 +28,7 @@ class Probe(RoundFeature):
     loop: ServerLoop
     probe: BiasVarianceProbe
     _values: dict[str, float] = field(default_factory=dict)
+    _measure_error: Callable[[Vector], float] | None = None
 
     def start(self, state: RunState[Any]) -> None:
         progress, layout = state.progress, self.loop.experiment.trainer.layout
@@ -34,6 +36,7 @@ class Probe(RoundFeature):
 
     def before_round(self, round: int) -> None:
         self._values = {}
+        self._measure_error = None
         if round % self.probe.interval:
             return
         start, loop = perf_counter(), self.loop
@@ -45,6 +48,7 @@ class Probe(RoundFeature):
         estimates = {tag: estimate.to_dict() for tag, estimate in result.estimates.items()}
         loop.latest_results["probe"] = {"round": round, **estimates}
         self._values = result.to_metrics()
+        self._measure_error = result.measure_error
         if isinstance(loop.environment, AsyncParticipationSimulator):
             buffer = loop.environment.cursor.move_to_server_step(round).cohort
             self._values["probe_delay"] = self.probe.measure_staleness_error(loop.grid, server, buffer)
@@ -54,6 +58,10 @@ class Probe(RoundFeature):
         states = self.probe.advance_compared_rule_states(record.before.compared_rule_states, record.outcome.cohort)
         self.loop.progress.compared_rule_states = states
         record.values |= self._values
+        if self._measure_error is not None:
+            update = record.outcome.update
+            error = self._measure_error(np.zeros(self.probe.num_parameters) if update is None else update)
+            record.values.setdefault("probe_update_error", error)
 
 
 @dataclass

@@ -165,6 +165,18 @@ METRICS = (
         column=False,
     ),
     Metric(
+        "probe_update_error",
+        "norm^2",
+        "squared distance between the round's actual update, before the server's rate, and the update with all "
+        "clients; it includes the error of old stored updates",
+        "lower",
+        PROBE,
+        title="error of the actual update",
+        shown_in=CHART,
+        over_rounds="mean",
+        column=False,
+    ),
+    Metric(
         "probe_full",
         "norm^2",
         "squared norm of the update with all clients; it gives the scale for `probe_bias2` and `probe_variance`",
