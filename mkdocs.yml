@@ -74,6 +74,7 @@ nav:
       - Decentralized training: how-to/decentralized-training.md
       - Client selection: how-to/client-selection.md
       - Local training: how-to/local-training.md
+      - Model averaging: how-to/average-model.md
       - how-to/asynchronous.md
       - Personalization: how-to/personalization.md
       - Fine-tuning with LoRA: how-to/fine-tuning.md

@@ -59,7 +59,9 @@ class ClusteredStrategy(Strategy, ABC):
     """
 
     needs: ClassVar[tuple[str, ...]] = ("rounds", "own_engine")
-    lacks: ClassVar[Mapping[str, str]] = {"single_rule": "keeps one model for each cluster"}
+    lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(
+        ("single_rule", "mean_model"), "keeps one model for each cluster"
+    )
 
     inner: Any
     """The aggregation rule that updates each model."""

@@ -17,6 +17,7 @@ from typing import Any
 NEEDS: Mapping[str, str] = {
     "server_model": "a global model on a server",
     "single_rule": "one aggregation rule on one global model",
+    "mean_model": "one whole global model that can be averaged over the rounds",
     "server_context": "the real model and updates in every call of the rule",
     "server_examples": "examples that the server holds",
     "linear_aggregation": "a server update that is a known weighted sum of the clients' updates",

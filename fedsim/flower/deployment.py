@@ -29,7 +29,7 @@ from safetensors.numpy import save as to_safetensors
 
 from fedsim.core import Population, ScenarioError
 from fedsim.core.config.input_files import iterate_input_files, resolve_path
-from fedsim.core.contracts import Ids
+from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.errors import NoCheckpointError
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.core.run_files import PARAMS_FILE
@@ -54,6 +54,7 @@ SETTINGS_FILE, SCHEDULE_FILE, REPLAY_FILE = "deployment.json", "schedule.npz", "
 INITIAL_MODEL_FILE = "initial.safetensors"
 GRAPH_FILE = "graph.csv"
 KEPT = "#kept."
+AVERAGE = "#average"
 CURRENT_INTEGERS = "#current_integers"
 """Missing in a state of release 0.6, which may have kept the initial integers."""
 
@@ -92,14 +93,24 @@ def lock_folder(out: str | Path) -> RunFolder:
 
 
 class Deployment:
-    """A deployment's locked folder. `app` has further settings that must not change when it continues."""
+    """A deployment's locked folder. `app` has further settings that must not change when it continues.
+
+    `average` is the array in which the strategy keeps its average model, if any. `load` fills it, and `save` saves it.
+    """
 
     def __init__(
-        self, folder: RunFolder, scenario: Scenario, population: Population, model: FlatModel, app: Mapping[str, Any]
+        self,
+        folder: RunFolder,
+        scenario: Scenario,
+        population: Population,
+        model: FlatModel,
+        app: Mapping[str, Any],
+        average: Parameters | None = None,
     ) -> None:
         self.path = folder.path
         self.scenario = scenario
         self.population = population
+        self.average = average
         self.last_seen = np.zeros(population.num_clients, np.int64)
         self._folder = folder
         self._model = model
@@ -116,7 +127,7 @@ class Deployment:
             },
         }
         sections = to_mapping(scenario)
-        settings = {
+        settings: dict[str, Any] = {
             KEY: DEPLOYMENT_FORMAT.version,
             "run": new_run_id(),
             "hash": scenario_hash(scenario),
@@ -124,6 +135,8 @@ class Deployment:
             "app": app,
             SAMPLING_VARIANCE: True,
         }
+        if scenario.server.average_rounds is not None:
+            settings["scenario"]["server"] = {"average_rounds": scenario.server.average_rounds}
         self.settings: dict[str, Any] = json.loads(json.dumps(settings, default=repr))
         if (self.path / SETTINGS_FILE).exists():
             self._check_settings()
@@ -187,6 +200,8 @@ class Deployment:
             self._model.kept = {key.removeprefix(KEPT): arrays[key] for key in arrays if key.startswith(KEPT)}
             if CURRENT_INTEGERS not in arrays:
                 self._model.recover_integers(state.params)
+            if self.average is not None:
+                self.average[:] = arrays[AVERAGE]
             roster.restore(json.loads(arrays["#roster"].tobytes()))
             self._cohorts = arrays["#cohorts"]
             self.last_seen = arrays["#last_seen"]
@@ -215,6 +230,8 @@ class Deployment:
             CURRENT_INTEGERS: np.array(True),
             **{KEPT + name: values for name, values in self._model.kept.items()},
         }
+        if self.average is not None:
+            progress[AVERAGE] = self.average
         write_npz_atomically(self._state_file, {**pack_state(state), **progress})
         self._cohorts = cohorts
         self._publish(state, roster, stored)
@@ -227,7 +244,9 @@ class Deployment:
         current = {self._get_client_file(stored, client) for client in np.flatnonzero(self.last_seen).tolist()}
         for file in set(self._state_file.parent.glob(f"{stored.file_prefix}-*.npz")) - current:
             file.unlink()
-        write_npz_atomically(self.path / PARAMS_FILE, self._model.to_arrays(state.params))
+        write_npz_atomically(
+            self.path / PARAMS_FILE, self._model.to_arrays(state.params if self.average is None else self.average)
+        )
         sections = deepcopy(self.settings["scenario"])
         # A relative path would start at this folder in replay.yaml.
         for key in {
@@ -259,6 +278,8 @@ class Deployment:
             "participation": {"kind": "schedule", "file": SCHEDULE_FILE},
             "strategy": rule,
         }
+        if "server" in sections:
+            replay["server"] = sections["server"]
         text = "".join(f"{key}: {json.dumps(value)}\n" for key, value in replay.items())
         atomic_write(self.path / REPLAY_FILE, f"# Extend this file with the data, model and client.\n{text}".encode())
 

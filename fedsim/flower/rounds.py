@@ -23,7 +23,7 @@ from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from fedsim.backends.grid import FIRST_NODE_ID, FlowerGridWithFixedNodes
 from fedsim.core import Failure, Population, ScenarioError
-from fedsim.core.contracts import Ids
+from fedsim.core.contracts import Ids, Parameters
 from fedsim.flower.deployment import ClientFiles, Deployment, Saving, lock_folder
 from fedsim.flower.exchange import Exchange, compute_ttl
 from fedsim.flower.flat_model import FlatModel
@@ -32,7 +32,9 @@ from fedsim.flower.replies import NUM_EXAMPLES_KEY, ClientUpdate, InvalidReplyEr
 from fedsim.flower.reporting import Reporter
 from fedsim.flower.roster import USE_MOD, Roster
 from fedsim.flower.wrappers import NoiseWrapper, find_callers
+from fedsim.metrics.measured.learning import LATEST
 from fedsim.server.base import RoundResult, ServerState
+from fedsim.server.model_average import move_average
 from fedsim.server.sampling_variance import EstimateSamplingVariance
 from fedsim.system.terminal import escape_control_characters
 
@@ -66,6 +68,7 @@ class DeployedStrategy(Strategy):
         checks_examples: bool = False,
         samples_by_default: bool = False,
         buffers: Sequence[str | int] | None = None,
+        average_rounds: int | None = None,
     ) -> None:
         self.rule = rule
         self.population = population
@@ -77,6 +80,8 @@ class DeployedStrategy(Strategy):
         self._checks_examples = checks_examples
         self._samples_by_default = samples_by_default
         self._buffers = buffers
+        self._average_rounds = average_rounds
+        self._average: Parameters | None = None
         self._roster = Roster(population.num_clients, identities, self._warn)
         self._reporter: Reporter | None = None
         self._outcome: RoundResult | None = None
@@ -124,6 +129,10 @@ class DeployedStrategy(Strategy):
         assert self.state is not None, "`configure_train` must be called first"
         return self.state
 
+    @property
+    def _result(self) -> Parameters:
+        return self._state.params if self._average is None else self._average
+
     def summary(self) -> None:
         """Log the rule and the number of clients."""
         log(INFO, "\t└──> fedsim's %s over %d clients", self.rule, self.population.num_clients)
@@ -143,8 +152,9 @@ class DeployedStrategy(Strategy):
         evaluate_config = ConfigRecord() if evaluate_config is None else evaluate_config
 
         def end_round(round: int, arrays: ArrayRecord) -> MetricRecord | None:
-            metrics = None if evaluate_fn is None else evaluate_fn(round, arrays)
-            self._save_round(round, metrics)
+            metrics = None if evaluate_fn is None else self._evaluate_on_server(evaluate_fn, round, arrays)
+            if self._saving is not None:
+                self._save_round(round, metrics)
             return metrics
 
         def send(messages: Iterable[Message]) -> Iterable[Message]:
@@ -154,11 +164,11 @@ class DeployedStrategy(Strategy):
         initial_arrays = self._reset(initial_arrays)
         with self._sending(send, timeout), self._open_folder(num_rounds, train_config) as finished:
             if not finished:
-                evaluate = evaluate_fn if self._saving is None else end_round
+                evaluate = None if evaluate_fn is None and self._saving is None else end_round
                 return super().start(grid, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate)
             # Flower's loop always begins at round 1.
             log(INFO, "Continuing after round %d with the saved model", finished)
-            result = Result(arrays=self._model.to_record(self._state.params))
+            result = Result(arrays=self._pass_model_on(finished))
             for round in range(finished + 1, num_rounds + 1):
                 log(INFO, "[ROUND %s/%s]", round, num_rounds)
                 messages = self.configure_train(round, result.arrays, train_config, grid)
@@ -169,6 +179,19 @@ class DeployedStrategy(Strategy):
                 _keep_metrics(result.evaluate_metrics_clientapp, round, self.aggregate_evaluate(round, send(messages)))
                 _keep_metrics(result.evaluate_metrics_serverapp, round, end_round(round, result.arrays))
             return result
+
+    def _pass_model_on(self, round: int) -> ArrayRecord:
+        """Flower's loop trains the next round from this model, or returns it after the last round."""
+        return self._model.to_record(self._result if round == self._last_round else self._state.params)
+
+    def _evaluate_on_server(self, evaluate_fn: EvaluateFn, round: int, arrays: ArrayRecord) -> MetricRecord | None:
+        if self._average is None:
+            return evaluate_fn(round, arrays)
+        # The average comes last, so that it remains if the function saves the model.
+        latest = evaluate_fn(round, self._model.to_record(self._state.params))
+        beside = {LATEST + name: value for name, value in (latest or {}).items()}
+        metrics = evaluate_fn(round, self._model.to_record(self._average))
+        return None if metrics is None else MetricRecord({**beside, **metrics})
 
     @contextmanager
     def _sending(self, send: Callable[[list[Message]], Iterable[Message]], timeout: float) -> Iterator[None]:
@@ -192,7 +215,7 @@ class DeployedStrategy(Strategy):
         with ExitStack() as stack:
             folder = lock_folder(self._saving.out)
             stack.callback(folder.release)
-            deployment = Deployment(folder, self._saving.scenario, self.population, self._model, app)
+            deployment = Deployment(folder, self._saving.scenario, self.population, self._model, app, self._average)
             variance = self._prepare_folder(deployment)
             self.state = deployment.load(self._state, self._roster, self._stored)
             if num_rounds < deployment.rounds:
@@ -201,7 +224,7 @@ class DeployedStrategy(Strategy):
             self._has_trained = bool(deployment.last_seen.any())
             self._reporter = reporter = Reporter(deployment, num_rounds, variance)
             stack.callback(setattr, self, "_reporter", None)
-            stack.push(lambda kind, error, trace: reporter.close(self._state.params, error))
+            stack.push(lambda kind, error, trace: reporter.close(self._result, error))
             if reporter.lost_rows:
                 self._warn(f"rounds.csv lacks {len(reporter.lost_rows)} finished rounds; their rows stay empty")
             yield deployment.rounds
@@ -219,7 +242,10 @@ class DeployedStrategy(Strategy):
         self._outcome = None
         self._has_trained = False
         self._used_groups = set()
-        return self._initialize(arrays)
+        arrays = self._initialize(arrays)
+        if self._average_rounds is not None:
+            self._average = self._state.params.copy()
+        return arrays
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -227,6 +253,10 @@ class DeployedStrategy(Strategy):
         """Build the messages of Flower's FedAvg for the sampled clients that are connected."""
         if self._saving is not None and self._reporter is None:
             raise ScenarioError("out: only the strategy's own `start` saves the rounds; call it, or remove `out`")
+        # Another loop would return the latest model, and a privacy wrapper's noise would be missing from the average.
+        if self._average_rounds is not None and self._send is None:
+            text = "only the strategy's own `start` returns the average; call it, or remove `average_rounds`"
+            raise ScenarioError(f"average_rounds: {text}")
         # Our own `start` has set up the model, which its folder saves.
         if self.state is None or (server_round == 1 and self._send is None):
             self._reset(arrays)
@@ -339,6 +369,8 @@ class DeployedStrategy(Strategy):
         outcome = self._aggregate(server_round, updates)
         if outcome is None:
             return None, None
+        if self._average is not None and self._average_rounds is not None:
+            move_average(self._average, self._state.params, server_round, self._average_rounds)
         self._has_trained |= bool(updates)
         if exchange.sampled:
             self._report_no_training(next(iter(exchange.problems.values()), "no sampled client is connected"))
@@ -346,7 +378,7 @@ class DeployedStrategy(Strategy):
         if self._reporter is not None:
             self._outcome = replace(outcome, failures=failures)
             self._reporter.add_app_metrics("client", metrics)
-        return self._model.to_record(self._state.params), metrics
+        return self._pass_model_on(server_round), metrics
 
     def _report_no_training(self, cause: str) -> None:
         if not self._has_trained:
@@ -408,6 +440,8 @@ class DeployedStrategy(Strategy):
             return []
         nodes = [node for node in grid.get_node_ids() if not self._roster.is_spare(node)]
         count = min(len(nodes), max(1, int(len(nodes) * fraction)))
+        if self._average is not None:
+            arrays = self._model.to_record(self._average)
         config["server-round"] = server_round
         content = RecordDict({"arrays": arrays, "config": config})
         return [Message(content, node, MessageType.EVALUATE, ttl=self._ttl) for node in random.sample(nodes, count)]

@@ -54,6 +54,7 @@ def strategy(
     min_available_nodes: int | None = None,
     buffers: Sequence[str | int] | None = None,
     initial_models: Callable[[int], ArrayRecord] | None = None,
+    average_rounds: int | None = None,
     **options: Any,
 ) -> ServerAppStrategy | ServerAppGossip:
     """Return a strategy for Flower's message API that runs one of fedsim's aggregation rules, or gossip.
@@ -81,6 +82,8 @@ def strategy(
     min_available_nodes : each round waits until this many nodes are connected. By default, only the first one waits.
     buffers : further arrays that are buffers, by position, by name or by the part of their name after the last dot.
     initial_models : for gossip, maps a client's number to its first model. By default, all start from `initial_arrays`.
+    average_rounds : as `server.average_rounds` in a scenario. `start` then evaluates and returns the average model. It
+        also calls `evaluate_fn` with the latest model, and reports those metrics with the prefix `latest_`.
     options : the rule's options. If `name` is a `Rule` object, they override its fields.
 
     Returns
@@ -119,6 +122,7 @@ def strategy(
         "min_available_nodes": min_available_nodes,
         "buffers": buffers,
         "initial_models": initial_models,
+        "average_rounds": average_rounds,
     }
     own = {key: value for key, value in own.items() if value is not None}
     for key in list(own):
@@ -216,12 +220,15 @@ def _read_deployment_options(
     identities: Sequence[str | int] | None = None,
     min_available_nodes: int = 0,
     buffers: Sequence[str | int] | None = None,
+    average_rounds: int | None = None,
 ) -> dict[str, Any]:
     names = _read_identities(identities, num_clients)
     if min_available_nodes not in range(num_clients + 1):
         raise ScenarioError(f"min_available_nodes: must be from 0 to {num_clients}, got {min_available_nodes!r}")
     if isinstance(buffers, str | int):
         raise ScenarioError(f"buffers: must be a list of names or positions, such as [{buffers!r}]")
+    if average_rounds is not None:
+        scenario = override(scenario, [("server.average_rounds", average_rounds)])
     if metrics is not None:
         if not out:
             raise ScenarioError("metrics: only a saved deployment is recorded; add out=FOLDER")
@@ -229,7 +236,13 @@ def _read_deployment_options(
     if out and not scenario.strategy.resumable:
         raise ScenarioError(f"out: the state of {scenario.strategy.name} cannot be saved; remove `out`")
     saving = Saving(out, scenario) if out else None
-    return {"identities": names, "saving": saving, "min_available_nodes": min_available_nodes, "buffers": buffers}
+    return {
+        "identities": names,
+        "saving": saving,
+        "min_available_nodes": min_available_nodes,
+        "buffers": buffers,
+        "average_rounds": None if isinstance(scenario.strategy, Gossip) else scenario.server.average_rounds,
+    }
 
 
 def _build_minimal_scenario(

@@ -56,6 +56,7 @@ Fact = Literal[
     "isolation",
     "shares",
     "groups",
+    "average",
 ]
 Facts = tuple[Fact, ...]
 FACTS: Mapping[Fact, str] = {
@@ -80,6 +81,7 @@ FACTS: Mapping[Fact, str] = {
     "isolation": "gossip, in a run that began with release 0.7 or later",
     "shares": "a global model, or synchronous gossip of at most 1,000 clients without a custom average",
     "groups": "`groups`",
+    "average": "`server.average_rounds` and a global model",
     "probe": "`probe`",
     "privacy": "`privacy.delta` or `strategy.dp_delta`",
     "checkpoints": "`checkpoint`",

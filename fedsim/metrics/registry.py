@@ -13,6 +13,7 @@ from fedsim.compat.tables import FIRST_METRICS
 from fedsim.metrics import measured
 from fedsim.metrics.measured import SUBJECTS
 from fedsim.metrics.measured.groups import define_group_scores
+from fedsim.metrics.measured.learning import define_latest_metric
 from fedsim.metrics.metric import (
     EvaluatedModel,
     Fact,
@@ -36,7 +37,7 @@ _replaced: dict[str, Metric] = {}
 """The built-in metrics whose names the user has taken."""
 
 _TASK_METRIC_NAME = re.compile(
-    r"test_(.+)|cluster_(?:client_)?(.+)|(?:client|personal|last_seen)_(.+?)_"
+    r"(?:latest_)?test_(.+)|cluster_(?:client_)?(.+)|(?:client|personal|last_seen)_(.+?)_"
     r"(?:mean|sd|q10|q50|q90|worst_decile|p[0-9]+|seen|never_seen|held_out|absent)"
 )
 """Matches the names derived from a task metric. The matching group is the task metric's own name."""
@@ -171,6 +172,7 @@ def get_metric_definition(name: str) -> Metric | None:
         if metric is None
         else (
             define_test_metric(metric),
+            define_latest_metric(define_test_metric(metric)),
             *define_per_client_metrics(metric),
             *define_per_cluster_metrics(metric),
             *define_group_scores(metric),

@@ -200,7 +200,7 @@ def _is_metric_measured_in_round(scenario: Scenario, metric: str, round: int) ->
     are assumed to exist in every round.
     """
     is_per_client = metric.startswith(("client_", "personal_", "last_seen_")) and "client_updates" not in metric
-    needs_evaluation = metric in MAIN_METRICS or metric.startswith("test_") or is_per_client
+    needs_evaluation = metric in MAIN_METRICS or metric.startswith(("test_", "latest_")) or is_per_client
     extra_rounds = dict(scenario.stop.worse_than or ()) if scenario.stop is not None else {}
     return not needs_evaluation or round % scenario.evaluate.every == 0 or round in extra_rounds
 

@@ -234,6 +234,9 @@ def list_memory_and_disk_needs(experiment: Experiment, cohorts: CohortSizeEstima
             note = f"at most {limit:,} for each of {size_note}"
             yield ResourceRequirement("waiting models", 4 * size * population.num_clients * limit, "ram", note)
     else:
+        if scenario.server.average_rounds is not None:
+            values = experiment.trainer.layout.num_param_and_buffer_elements
+            yield ResourceRequirement("average model", 4 * values, "ram", f"{values:,} float32 values")
         # Large replies are added as they arrive, and the driver then holds the totals and one reply.
         held = min(nodes, max(2, MAX_HELD_BYTES // max(1, 16 * size)))
         yield ResourceRequirement(

@@ -22,6 +22,7 @@ from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.scalars import read_scalars_sent_by_clients
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.previous_run import read_previous_run
+from fedsim.server.model_average import move_average
 from fedsim.study.verify import ReproducibilityCheckResult, SavedRunState
 
 
@@ -70,13 +71,14 @@ def replay(path: str | Path, rounds: int | None = None) -> ReproducibilityCheckR
 
 
 def _replay_rounds(experiment: Experiment, rounds: int) -> Parameters:
-    """Return the global model after applying the zeroth-order updates recorded for the first `rounds` rounds."""
+    """Return the run's model after applying the zeroth-order updates recorded for the first `rounds` rounds."""
     environment = experiment.create_participation_simulator()
     strategy = experiment.create_server_strategy(environment)
-    strategy.initialize_state(experiment.trainer.create_initial_model())
+    result = strategy.initialize_state(experiment.trainer.create_initial_model()).params.copy()
     grid = SerialGrid(experiment.build_host_plan(), experiment.data, experiment.num_nodes)
     for round in range(1, rounds + 1):
         replies = grid.collect(grid.send_training_tasks(strategy.choose_participants(round, grid))).replies
         record_traffic(environment, strategy.step(round, replies))  # Who meets a deadline depends on earlier messages.
-    assert strategy.state is not None, "a run has begun"
-    return strategy.state.params
+        assert strategy.state is not None, "a run has begun"
+        move_average(result, strategy.state.params, round, experiment.scenario.server.average_rounds or 1)
+    return result

@@ -133,6 +133,20 @@ def _gossip_mean_model(results: Results, label: str, metric: str) -> Iterator[st
         yield f"test scores are those of the mean model, which no client holds; {own} scores their own models"
 
 
+def _average_model(results: Results, label: str, metric: str) -> Iterator[str]:
+    if metric != GENERAL and not metric.startswith("test_"):
+        return
+    if not _list_gossip_runs(results, label):
+        for window in _list_average_rounds(results, label):
+            yield f"scores are those of the server's average model (average_rounds: {window}), except latest_*"
+    elif any(_list_average_rounds(results, other) for other in results.groups):
+        yield "`server.average_rounds` does not apply: gossip keeps its own mean, over the clients and not the rounds"
+
+
+def _list_average_rounds(results: Results, label: str) -> list[str]:
+    return [window for run in results.drawn[label].values() if (window := run.get_value("server.average_rounds"))]
+
+
 def _gossip_isolation(results: Results, label: str, metric: str) -> Iterator[str]:
     means = []
     for run in _list_gossip_runs(results, label) if metric == GENERAL else ():
@@ -169,6 +183,7 @@ CAVEATS = (
     _own_models,
     _unevaluated_clients,
     _gossip_mean_model,
+    _average_model,
     _gossip_isolation,
     _gossip_start,
     _bias_of_weights,

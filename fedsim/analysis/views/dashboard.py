@@ -43,7 +43,9 @@ def _map_subjects() -> dict[str, str]:
 
 def name_group(metric: str) -> str:
     """Return the heading under which a list shows a metric: the subject of the module that declares it."""
-    subject = _map_subjects().get(metric.partition(".")[0], "learning" if metric.startswith("test_") else "fairness")
+    subject = _map_subjects().get(
+        metric.partition(".")[0], "learning" if metric.startswith(("test_", "latest_test_")) else "fairness"
+    )
     return "custom" if is_custom_metric(metric) else _GROUP_NAMES.get(subject, subject)
 
 
@@ -115,7 +117,7 @@ class Drawing:
             notes = ("no values of this metric", *notes)
         elif all(np.isnan(curve.rounds).all() for curve in curves.values()):
             notes = ("no values for this x axis; choose another", *notes)
-        if metric.startswith("test_") and any(run.get_value("validation") for run in runs.runs):
+        if metric.startswith(("test_", "latest_test_")) and any(run.get_value("validation") for run in runs.runs):
             notes = ("validation: held-out training data take the place of the test set", *notes)
         window = self._choose_window(runs, declaration)
         is_norm = _is_norm(metric, declaration)

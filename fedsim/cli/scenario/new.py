@@ -68,6 +68,8 @@ strategy:
   server_lr: 1.0
   # server_optimizer: {kind: adam}            # or momentum, yogi, amplify, fedhyper, ...
 
+# server: {average_rounds: 20}                # score and save an average of the server's recent models
+
 evaluate: {every: 10}       # rounds between evaluations on the test data; the last round is always evaluated
 
 engine: {kind: auto}        # one process or one per core, whichever is faster. Other engines give the same results:

@@ -18,7 +18,6 @@ from fedsim.core.contracts import Parameters, Vector
 from fedsim.data import Partitioned
 from fedsim.data.reading.arrays import detect_channels_last
 from fedsim.data.server_examples import take_server_examples
-from fedsim.engine.branch.point import BranchPoint
 from fedsim.engine.experiment import uplink_compression
 from fedsim.engine.experiment.async_arrival_schedule import check_arrival_schedule, is_arrival_schedule_synchronous
 from fedsim.engine.experiment.attendance import build_environment_info
@@ -47,6 +46,7 @@ from fedsim.participation.devices import Devices, build_process_and_clock
 from fedsim.participation.held_out_clients import ProcessWithoutHeldOutClients, draw_held_out_clients
 from fedsim.participation.named_groups import apply_group_lengths, apply_group_speeds, find_members
 from fedsim.participation.simulator import count_local_steps
+from fedsim.run_folder.formats.branch import BranchPoint
 from fedsim.scenario import Scenario, add_source_locations, hash_input_files
 from fedsim.scenario.checks.probe import explain_unsupported_probe
 from fedsim.scenario.plugins import explain_plugin_or_out_of_memory_error, reject_edited_plugins

@@ -50,7 +50,7 @@ from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.contracts import WEIGHT, Ids, Parameters, RuleState
 from fedsim.core.needs import has_server
 from fedsim.data import QuadraticData
-from fedsim.engine.branch.point import BranchPoint, join_rates
+from fedsim.engine.branch.point import join_rates
 from fedsim.engine.experiment import attendance, client_side, measurement, server_side, variance_estimate
 from fedsim.engine.experiment import uplink_compression as compression
 from fedsim.engine.experiment.async_arrival_schedule import build_arrival_schedule
@@ -58,6 +58,7 @@ from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_
 from fedsim.engine.experiment.message_sizes import build_message_account
 from fedsim.engine.experiment.task_choice import TaskChoice
 from fedsim.metrics import Fact
+from fedsim.metrics.measured.learning import LATEST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import is_built_in_metric
 from fedsim.models.lora import find_lora
@@ -72,6 +73,7 @@ from fedsim.participation.partial_work import PartialWork
 from fedsim.participation.simulator import ParticipationSimulator
 from fedsim.pipeline.hook_list import HookList
 from fedsim.privacy.ledger import Ledger
+from fedsim.run_folder.formats.branch import BranchPoint
 from fedsim.scenario import Scenario
 from fedsim.scenario.sections import get_requested_device, requires_deterministic_gpu_kernels
 from fedsim.server import privacy
@@ -589,7 +591,9 @@ class Experiment:
             "isolation": self.gossip_settings is not None and self.behaviors.reports_isolation,
             "groups": self.membership is not None,
         }
-        test_metrics = () if self.task is None else (f"test_{name}" for name in self.task.metric_names)
+        test_metrics = [] if self.task is None else [f"test_{name}" for name in self.task.metric_names]
+        if conditions["average"]:
+            test_metrics += [LATEST + name for name in test_metrics]
         per_client = () if self.client_evaluation is None else self.client_evaluation.metric_names
         facts = frozenset(fact for fact, holds in conditions.items() if holds)
         return facts, (*diagnostics.values, *test_metrics, *per_client)

@@ -8,6 +8,7 @@ from fedsim.clients.evaluation_batch_size import DEFAULT_BATCH_SIZE
 from fedsim.core import ClientData, EvaluationHook
 from fedsim.core.client_clustering import ClusteredStrategy
 from fedsim.core.contracts import Vector
+from fedsim.core.needs import has_server
 from fedsim.data import Partitioned
 from fedsim.metrics import Fact
 from fedsim.scenario import Scenario
@@ -43,6 +44,7 @@ def read_facts(scenario: Scenario) -> dict[Fact, bool]:
         "attack": scenario.attack is not None,
         "backdoor": scenario.attack is not None and "attack_success_rate" in scenario.attack.reported_metrics,
         "robust": isinstance(scenario.strategy.rule, RobustRule),
+        "average": scenario.server.average_rounds is not None and has_server(scenario.strategy),
         "probe": scenario.probe is not None,
         "privacy": getattr(scenario.effective_privacy, "delta", None) is not None,
         "checkpoints": scenario.checkpoint is not None,

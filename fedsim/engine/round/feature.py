@@ -31,6 +31,7 @@ class RunState(Generic[ProgressT]):
     pause: Any = None
     group_counts: Any = None
     selection: Any = None
+    average: Any = None
 
 
 @dataclass

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from fedsim.engine.gossip.bias import ReportBias
 from fedsim.engine.gossip.loop import GossipLoop
 from fedsim.engine.gossip.mixing_warnings import MixingWarnings
+from fedsim.engine.round.averaging import AverageModels
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.clock_drift import ClockDrift
 from fedsim.engine.round.departed_clients import WarnOfDepartedClients
@@ -30,6 +31,8 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
     """Yield the features in the order in which they run. Those that read metrics follow those that add them."""
     experiment, scenario = loop.experiment, loop.experiment.scenario
     if isinstance(loop, ServerLoop):
+        if scenario.server.average_rounds is not None:
+            yield AverageModels(loop, scenario.server.average_rounds)
         if probe := experiment.create_bias_variance_probe():
             yield Probe(loop, probe)
         yield RecordScalars(loop)

@@ -9,7 +9,8 @@ from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import EvaluationOnWorkers
 from fedsim.engine.round.loop import AnyRoundLoop, Evaluation, PendingEvaluation
 from fedsim.engine.round.plugin_metrics import PluginMetrics
-from fedsim.server.base import ServerStrategy
+from fedsim.metrics.measured.learning import LATEST
+from fedsim.server.base import ServerState, ServerStrategy
 
 
 class ServerEvaluation:
@@ -25,11 +26,13 @@ class ServerEvaluation:
         self._hosts = EvaluationOnWorkers(loop.experiment, loop.grid)
         self._last_end = perf_counter()
 
-    def begin(self, round: int, for_summary: dict[str, float]) -> PendingEvaluation:
+    def begin(self, round: int, scored: ServerState, for_summary: dict[str, float]) -> PendingEvaluation:
+        """Evaluate the models of `scored`. If that holds an average, also score the latest model on the test set."""
         loop, experiment, progress = self._loop, self._loop.experiment, self._loop.progress
         # The models are taken now, because the next round changes the state while the thread evaluates.
-        shared_models = self._strategy.list_models(progress.server)
+        shared_models = self._strategy.list_models(scored)
         models = [(experiment.trainer.build_full_model(params), members) for params, members in shared_models]
+        latest = None if scored is progress.server else experiment.trainer.build_full_model(progress.server.params)
         evaluator, per_client = experiment.evaluator, experiment.client_evaluation
         is_between = 0 < round < experiment.scenario.rounds
         can_overlap = self._executor is not None and is_between and not loop.awaits_evaluations
@@ -39,13 +42,16 @@ class ServerEvaluation:
         # The clients' state changes in the next round too, so the nodes evaluate now.
         began = perf_counter()
         from_nodes = loop.score_clients(round, shared_models)
-        server = experiment.create_server_context(round, progress.server.params)
+        server = experiment.create_server_context(round, scored.params)
         from_hooks = self._metrics.run_hooks(experiment.evaluation_hooks, server, experiment.data.test)
         earlier_s = perf_counter() - began
 
         def evaluate() -> Evaluation:
             start, vectors = perf_counter(), {}
             metrics = evaluate_models(evaluator, experiment.population, models, run)
+            if latest is not None:
+                beside = evaluate_models(evaluator, experiment.population, [(latest, None)], run)
+                metrics |= {LATEST + name: value for name, value in beside.items()}
             if per_client is not None:
                 statistics, scores = per_client.evaluate(models, round, run, progress.totals.last_seen, from_nodes)
                 metrics, vectors = metrics | statistics, scores.to_named_arrays()

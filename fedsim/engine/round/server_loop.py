@@ -88,6 +88,13 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         assert self.strategy.state is not None
         return self.strategy.state.params[: self.experiment.trainer.layout.size]
 
+    def get_result(self) -> ServerState:
+        """Return the server's state with the model that the run scores and saves: the average, if it keeps one."""
+        if self.state.average is None:
+            return self.progress.server
+        # The next round changes the average in place, possibly while a thread evaluates it.
+        return replace(self.progress.server, params=self.state.average.copy())
+
     def is_model_finite(self) -> bool:
         params = self.progress.server.params
         return all(map_blocks(lambda columns: np.isfinite(params[columns]).all(), len(params)))
@@ -102,10 +109,10 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return vectors | self.progress.totals.build_per_client_metrics(strategy, population, round)
 
     def evaluate(self, round: int) -> PendingEvaluation:
-        return self._evaluation.begin(round, self.plugin_metrics.select_own(self._rule_metrics))
+        return self._evaluation.begin(round, self.get_result(), self.plugin_metrics.select_own(self._rule_metrics))
 
     def collect_final_models(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
-        return self.strategy.export_models(self.progress.server, self.experiment.trainer.to_state_dict)
+        return self.strategy.export_models(self.get_result(), self.experiment.trainer.to_state_dict)
 
     @cached_property
     def plugin_metrics(self) -> PluginMetrics:

@@ -373,7 +373,7 @@ class RunSession:
         models: ServerModels = [(OWN_MODELS, None)]
         names = layout.names + layout.buffers.writable_names
         if isinstance(loop, ServerLoop):
-            models, names = loop.strategy.list_models(loop.progress.server), trainer.personal_tensor_names
+            models, names = loop.strategy.list_models(loop.get_result()), trainer.personal_tensor_names
         write_client_models(self.folder.path, trainer, loop.grid, models, count, loop.last_round, names)
 
     def _restore_training_state(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from fedsim.metrics.metric import (
     HEADLINE,
     RESULT,
@@ -14,8 +16,23 @@ from fedsim.task import metrics as task
 
 OPTIMUM: Facts = ("optimum",)
 SERVER: Facts = ("server",)
+LATEST = "latest_"
+"""The prefix of the latest model's scores, in a run whose result is the average model."""
 
-METRICS = (
+
+def define_latest_metric(score: Metric) -> Metric:
+    """Define the latest model's counterpart of a score, such as `latest_test_accuracy`."""
+    return replace(
+        score,
+        name=LATEST + score.name,
+        meaning=f"`{score.name}` of the server's latest model, where `{score.name}` scores its average",
+        when=(*score.when, "average"),
+        title=f"{score.display_name}, latest model",
+        shown_in=RESULT,
+    )
+
+
+_PROGRESS = (
     Metric(
         "train_loss",
         "1",
@@ -42,6 +59,10 @@ METRICS = (
         shown_in=RESULT,
         model="global",
     ),
+)
+METRICS = (
+    *_PROGRESS,
+    *(define_latest_metric(metric) for metric in _PROGRESS if metric.model == "global"),
     Metric("params_norm", "norm", "Euclidean norm of the global model's parameters", when=SERVER),
     define_multi_valued_metric(
         "client", "1", "a value that your own training code reports, averaged over the participants", signed=True

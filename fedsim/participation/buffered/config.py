@@ -25,6 +25,9 @@ class RoundServer:
     examples: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The number of training examples that the server takes at random from the clients, for a rule that runs or trains
     the model itself. No client trains on them, under any strategy."""
+    average_rounds: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)
+    """Evaluate and return a running average of the server's models over about this many rounds. Clients still train
+    from the latest model. Gossip keeps its own mean. See [the guide](how-to/average-model.md)."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,6 +61,9 @@ class BufferedServer:
     examples: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The number of training examples that the server takes at random from the clients, for a rule that runs or trains
     the model itself. No client trains on them, under any strategy."""
+    average_rounds: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)
+    """Evaluate and return a running average of the server's models over about this many rounds. Clients still train
+    from the latest model. Gossip keeps its own mean. See [the guide](how-to/average-model.md)."""
 
     @property
     def simulates_update_arrival_times(self) -> bool:

@@ -14,7 +14,9 @@ from typing import Any
 
 from fedsim.core import Rule
 from fedsim.core.client_hooks import overrides
+from fedsim.core.needs import has_server
 from fedsim.core.objective import Objective
+from fedsim.core.personalization import PersonalMethod
 from fedsim.models.lora import find_lora
 from fedsim.scenario.checks.probe import iterate_nested_participation_configs
 
@@ -76,6 +78,19 @@ def _works_with_server(hook: Any) -> bool:
 def _get_lora_method(model: Any) -> Any:
     lora = find_lora(model)
     return None if lora is None else lora.method_implementation
+
+
+def _trains_both_factors(model: Any) -> bool:
+    method = _get_lora_method(model)
+    return method is not None and method.frozen_factor is None
+
+
+def _has_private_parameters(personal: Any) -> bool:
+    if personal is None or personal.freezes:
+        return False
+    uses_default = personal.private is None or not personal.patterns_replace_default
+    has_default = type(personal).select_private is not PersonalMethod.select_private
+    return bool(personal.private) or (uses_default and has_default)
 
 
 def _corrects_base_weights(model: Any) -> bool:
@@ -170,7 +185,9 @@ STRATEGY_FEATURES = (
         _has_client_models,
         STRATEGY_NAME,
         needs=("rounds", "float32_state"),
-        lacks=dict.fromkeys(("common_start", "partial_rounds"), "lets the clients train from their own models"),
+        lacks=dict.fromkeys(
+            ("common_start", "partial_rounds", "mean_model"), "lets the clients train from their own models"
+        ),
         keys={"float32_state": ("memory", "dtype")},
         name="{strategy.name}",
     ),
@@ -346,6 +363,19 @@ CLIENT_FEATURES = (
         name="{personal.method}, which trains every client in every round,",
     ),
     Feature(
+        "personalization with private parameters",
+        _has_private_parameters,
+        lacks={"mean_model": "keeps private parameters on the clients"},
+        name="{personal.method}",
+    ),
+    Feature(
+        "LoRA methods other than `ffa`",
+        _trains_both_factors,
+        lacks={"mean_model": "trains both factors, and the product of their averages is not the average model"},
+        name="model.lora.method: {model.lora.method}",
+        remedy="remove server.average_rounds, or use method: ffa",
+    ),
+    Feature(
         "the LoRA methods `fedex` and `flora`",
         _corrects_base_weights,
         LORA,
@@ -423,6 +453,13 @@ RUN_FEATURES = (
         lambda server: server is not None and server.examples is not None,
         ("server", "examples"),
         needs=("examples",),
+    ),
+    Feature(
+        "`server.average_rounds`",
+        lambda server, strategy: server is not None and server.average_rounds is not None and has_server(strategy),
+        ("server", "average_rounds"),
+        needs=("mean_model",),
+        remedy="write `server: {average_rounds: null}` for this method",
     ),
     Feature(
         "`evaluate.held_out`",

@@ -123,6 +123,8 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
         yield ("strategy", "consensus_lr"), f"{text}; set it, for example to 0.2 for top-10 %"
     if isinstance(rule, Gossip):
         yield from find_ineffective_gossip_options(rule)
+        if scenario.server.average_rounds is not None:
+            yield ("server", "average_rounds"), "has no effect on gossip, which keeps its own mean over the clients"
     for key, reason in find_ineffective_memory_options(scenario):
         yield ("memory", key), f"has no effect, because {reason}"
     if withheld := explain_withheld_epsilon(scenario):
@@ -133,7 +135,7 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
     if stop is not None and stop.worse_than and min(stop.worse_than)[0] > scenario.rounds:
         yield ("stop", "worse_than"), f"has no effect, because the run ends after {scenario.rounds} rounds"
     if stop is not None and stop.patience is not None:
-        every = scenario.evaluate.every if str(stop.metric).startswith("test_") else 1
+        every = scenario.evaluate.every if str(stop.metric).startswith(("test_", "latest_")) else 1
         num_evaluations = (scenario.rounds - 1) // every + len(stop.worse_than or ())
         if stop.patience > num_evaluations:
             yield (

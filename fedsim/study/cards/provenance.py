@@ -18,6 +18,7 @@ from fedsim.analysis.results.run_set import get_global_model_metric
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import ClientData
 from fedsim.core.config.serialization import serialize_config_value
+from fedsim.core.needs import has_server
 from fedsim.core.state_serialization import flatten_state
 from fedsim.engine.run.node_count import use_node_count_of_cpu
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -157,5 +158,7 @@ def _count_stored_bytes(run: PlannedRun, data: ClientData) -> int:
         states += [part.start(params, population) for part in (rule, rule.get_correction()) if part is not None]
         if rule.server_optimizer is not None:
             states.append(rule.server_optimizer.init(params))
+    if run.scenario.server.average_rounds is not None and has_server(run.scenario.strategy):
+        states.append(experiment.trainer.create_initial_model())
     at_server = sum(array.nbytes for array in flatten_state(states).values())
     return at_server + population.num_clients * experiment.client_state.bytes_per_client
