@@ -202,8 +202,8 @@ def test_the_probe_takes_the_place_of_a_marked_estimate(tmp_path):
     assert first["measures"][VARIANCE]["source"] == "probe"
     assert REMEMBERED in second["measures"][VARIANCE]["unreliable"]
     outcome = study.entries[0].outcome
-    assert fedsim.table([outcome.folder], metrics=[VARIANCE])[VARIANCE, "mean"].item() == scaled
-    with Store(study.folder / "fedsim.db") as store:
+    assert fedsim.table([outcome.folder], metric=VARIANCE)[VARIANCE, "mean"].item() == scaled
+    with Store(outcome.summary["store"]) as store:
         page = build_run_page(store, outcome.summary["run"], Drawing(), [VARIANCE])
         assert all(
             "from the probe" in str(part) and "unreliable" not in str(part)

@@ -41,7 +41,7 @@ from fedsim.models.lora.methods.base import CombiningMethod
 from fedsim.models.modules.model_output_check import ExtraOutputsError
 from fedsim.models.recurrent_network import RecurrentNetwork
 from fedsim.participation.attackers import add_attackers
-from fedsim.participation.cohort_resampling import is_independent_bernoulli, make_cohort_sampler
+from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.devices import Devices, build_process_and_clock
 from fedsim.participation.held_out_clients import ProcessWithoutHeldOutClients, draw_held_out_clients
 from fedsim.participation.named_groups import apply_group_lengths, apply_group_speeds, find_members
@@ -264,13 +264,6 @@ def _assemble_experiment(
             f"participation: client {never_available[0]} has p_i = 0 ({len(never_available)} such clients in all), "
             "but the strategy divides by p_i; give every client a positive probability"
         )
-    if scenario.probe is not None and server is None:
-        if clock is not None and clock.can_drop_clients:
-            raise ScenarioError(
-                "probe: cannot be used with `devices.deadline_s` or `invite`, because the participants then depend on "
-                "the clients' speeds; remove `probe` or these keys"
-            )
-        make_cohort_sampler(scenario.effective_participation, info, scenario.faults)
     if inputs and isinstance(strategy, Gossip):
         # Read the graph's file now, while `build_experiment` checks for changes.
         find_graph(strategy, info, 1, present=np.zeros(0, np.int64))

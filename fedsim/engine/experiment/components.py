@@ -560,6 +560,7 @@ class Experiment:
             self.trainer.layout.size,
             self.lora_adapters,
             arrivals,
+            self.create_participation_simulator() if arrivals is None else None,
         )
 
     def list_used_features_and_metrics(self) -> tuple[frozenset[Fact], tuple[str, ...]]:

@@ -40,6 +40,7 @@ class Feature:
     name : the name in messages, as a format string over the sections. The default is the title.
     remedy : the advice in messages.
     checks_compared : whether a conflict with an entry of `compare:` already rejects the scenario.
+    spares : the name of a feature that copes with what this one lacks.
     """
 
     title: str
@@ -51,6 +52,7 @@ class Feature:
     name: str = ""
     remedy: str = ""
     checks_compared: bool = True
+    spares: str = ""
 
     @cached_property
     def sections(self) -> tuple[str, ...]:
@@ -113,6 +115,12 @@ def has_dropouts(participation: Any) -> bool:
 
 def _has_fixed_cohorts(participation: Any) -> bool:
     return any(part.kind in ("schedule", "trace") for part in iterate_nested_participation_configs(participation))
+
+
+def _replays_buffers(server: Any, participation: Any, devices: Any) -> bool:
+    if server is None or server.kind != "buffered":
+        return False
+    return _has_fixed_cohorts(participation) or (devices is not None and devices.can_drop_clients)
 
 
 STRATEGY, STRATEGY_NAME = ("strategy",), ("strategy", "name")
@@ -488,15 +496,30 @@ RUN_FEATURES = (
         needs=("rounds",),
     ),
     Feature(
-        "`devices.deadline_s` or `devices.invite`",
+        "`devices.deadline_s` or `devices.invite` (except for the probe)",
         lambda devices: devices is not None and devices.can_drop_clients,
         lacks={"random_cohorts": "changes the distribution of cohorts"},
+        name="devices.deadline_s or devices.invite",
+        spares="the probe",
     ),
     Feature(
-        "participation from a `schedule` or `trace`",
+        "participation from a `schedule` or `trace` (except for the probe)",
         _has_fixed_cohorts,
         lacks={"random_cohorts": "is not random"},
+        name="participation from a schedule or trace",
         remedy="use a random kind such as bernoulli",
+        spares="the probe",
+    ),
+    Feature(
+        "`devices.late: partial`",
+        lambda devices: devices is not None and devices.late == "partial",
+        lacks={"random_cohorts": "also changes the participants' local steps"},
+        remedy="use `late: drop`",
+    ),
+    Feature(
+        "a buffered server with a `schedule`, a `trace` or a deadline",
+        _replays_buffers,
+        lacks={"random_cohorts": "has buffers that cannot be drawn again"},
     ),
     Feature(
         "`checkpoint`",

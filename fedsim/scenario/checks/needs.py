@@ -41,6 +41,7 @@ class _Party:
     is_strategy: bool
     checks_compared: bool = True
     remedy: str = ""
+    spares: str = ""
 
 
 def check_needs(sections: Mapping[str, Any], *, per_strategy: bool) -> ProblemIterator:
@@ -56,7 +57,8 @@ def check_needs(sections: Mapping[str, Any], *, per_strategy: bool) -> ProblemIt
                 yield party.key, f"{party.name} declares the unknown need {name!r}{hint}"
     for party in parties:
         for need in filter(NEEDS.__contains__, party.needs):
-            other = next((other for other in parties if need in other.lacks and other is not party), None)
+            lacking = (other for other in parties if need in other.lacks and other is not party)
+            other = next((other for other in lacking if other.spares != party.name), None)
             if other is None or (per_strategy and not _concerns_compared_strategy(party, other)):
                 continue
             key = party.keys.get(need, party.key)
@@ -82,6 +84,7 @@ def _list_features(sections: Mapping[str, Any]) -> Iterator[_Party]:
                 "strategy" in feature.sections,
                 feature.checks_compared,
                 feature.remedy,
+                feature.spares,
             )
 
 
