@@ -11,15 +11,14 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from fedsim.analysis.frames import choose_results_database, open_database_for_reading, select_runs
-from fedsim.core.config.input_files import resolve_path
+from fedsim.analysis.frames import open_runs
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES, PREFIX, ClientScores
 from fedsim.metrics.validity import is_measured
 from fedsim.run_folder.formats.population import read_population
-from fedsim.run_folder.formats.summary import read_summary
-from fedsim.run_folder.reader import RunRecord, read_run_id
-from fedsim.store.run_folders import read_run_record
+from fedsim.run_folder.reader import RunRecord
+from fedsim.run_folder.state import read_ending
+from fedsim.store.run_folders import is_in_its_folder, read_run_record
 
 log = logging.getLogger("fedsim")
 
@@ -37,7 +36,7 @@ def load_clients(folder: Path) -> pd.DataFrame:
 def load_clients_of_runs(runs: Sequence[str], store: str | None) -> pd.DataFrame:
     """Return the clients of the runs that a command names, after the columns run, run_name, strategy and seed."""
     frames = {}
-    for folder in (folder for argument in runs for folder in _find_folders(argument, store)):
+    for folder in _find_folders(runs, store):
         record = _read_record(folder)
         clients, started = _build_frame(folder, record), record.started
         facts: dict[str, Any] = {
@@ -50,23 +49,19 @@ def load_clients_of_runs(runs: Sequence[str], store: str | None) -> pd.DataFrame
     return pd.concat(frames.values(), ignore_index=True)
 
 
-def _find_folders(argument: str, store: str | None) -> list[Path]:
-    if argument.strip():
-        path = resolve_path(argument)
-        candidates = [path] if read_run_id(path) else sorted(file.parent for file in path.glob("*/summary.json"))
-        if folders := [folder for folder in candidates if read_run_id(folder)]:
-            return folders
-    with open_database_for_reading(choose_results_database([argument], store)) as database:
-        rows = select_runs(database.runs(), [argument])
-    for row in rows:
-        if read_run_id(Path(row.folder)) != row.run:
-            raise ScenarioError(f"--clients: run {row.run} is no longer in {row.folder!r}; give its folder instead")
+def _find_folders(arguments: Sequence[str], store: str | None) -> list[Path]:
+    with open_runs(arguments, store, vanished=False) as (_, rows):
+        for row in rows:
+            if not is_in_its_folder(row):
+                raise ScenarioError(f"--clients: run {row.run} is no longer in {row.folder!r}; give its folder instead")
     return [Path(row.folder) for row in rows]
 
 
 def _read_record(folder: Path) -> RunRecord:
     # The vectors of all evaluations may not fit in memory. Unless the run was cut short, its last round has the latest.
-    record = read_run_record(folder, read_summary(folder).get("rounds", 0))
+    record = read_run_record(folder, read_ending(folder).get("rounds", 0))
+    if record.damage:
+        log.warning("%s: %s", folder, record.problems)
     evaluated = _find_last_evaluation(record)
     return record if evaluated == record.vector_round else read_run_record(folder, evaluated)
 

@@ -12,13 +12,13 @@ from fedsim.analysis.render.html import render_html
 from fedsim.analysis.render.layout import draw_screen_figure
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.run_set import RunSet
-from fedsim.analysis.results.run_sources import describe_run
 from fedsim.analysis.views.chart import name_methods
 from fedsim.analysis.views.comparison import plot_metric
 from fedsim.analysis.views.table import Table
 from fedsim.metrics.declarations import read_declaration, select_metrics
 from fedsim.metrics.registry import MAIN_METRICS, format_unit, get_display_name
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
+from fedsim.store.run_folders import describe_run
 
 if TYPE_CHECKING:
     import pandas as pd

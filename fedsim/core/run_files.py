@@ -9,6 +9,8 @@ ROUNDS_FILE = "rounds.csv"
 SCALARS = "scalars.csv"
 CLIENT_VALUES = "client_values.csv"
 EVENT_LOG = "events.jsonl"
+HIDDEN_EVENT_LOG = ".events.jsonl"
+"""The log's name while a custom sink may need the usual one."""
 PARAMS_FILE = "params.npz"
 CLIENT_MODELS_FILE = "clients.npy"
 COHORTS_FILE = "cohorts.npz"
@@ -40,6 +42,7 @@ RUN_OUTPUT_NAMES = (
     *CHECKSUMMED_FILES,
     *CHECKSUMMED_FOLDERS,
     SUMMARY_FILE,
+    HIDDEN_EVENT_LOG,
     LOCK_FILE,
     ERROR_LOG,
     BACKUP_FOLDER,

@@ -24,7 +24,7 @@ from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.registry import accept_metric_names
 from fedsim.metrics.sampling_summary import summarize_estimates
-from fedsim.run_folder.formats.event_log import EventLog
+from fedsim.run_folder.formats.event_log import EventLog, hide_log
 from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter, read_round_events
 from fedsim.run_folder.formats.summary import peak_rss_bytes, write_summary
@@ -71,6 +71,7 @@ class Reporter:
         }
         if not deployment.rounds:
             check_service_token(scenario.metrics.service, scenario.metrics.token_env)
+        hide_log(path, scenario.metrics)
         sinks = [*scenario.metrics.open(path), DatabaseSink(self._description["store"], path / SPOOL_FILE)]
         spread = "consensus_distance" if isinstance(scenario.strategy, PeerRule) else "update_variance"
         self._csv = RoundsCsvWriter(path / ROUNDS_FILE, (*COLUMNS, spread))

@@ -16,6 +16,7 @@ from fedsim.core.run_files import (
     SUMMARY_FILE,
 )
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums, has_rounds_csv_changed
+from fedsim.run_folder.formats.event_log import locate_file
 from fedsim.run_folder.formats.summary import is_summary_modified, read_summary, write_summary
 from fedsim.run_folder.metadata import RunMetadata
 from fedsim.run_folder.state import FINISHED_STATUSES
@@ -46,8 +47,8 @@ class RunResultsBackup:
                 return None
             with create_folder_atomically(kept) as staging:
                 for name in (*BACKED_UP_FILES, SUMMARY_FILE):
-                    if (folder / name).is_file():
-                        shutil.copyfile(folder / name, staging / name)
+                    if (path := locate_file(folder, name)).is_file():
+                        shutil.copyfile(path, staging / name)
         return cls(summary, kept)
 
     @property
@@ -77,9 +78,9 @@ class RunResultsBackup:
         """
         for name in BACKED_UP_FILES:
             if (self.backup_folder / name).is_file():
-                atomic_write(folder / name, (self.backup_folder / name).read_bytes())
+                atomic_write(locate_file(folder, name), (self.backup_folder / name).read_bytes())
             elif name == EVENT_LOG:
-                (folder / name).unlink(missing_ok=True)
+                locate_file(folder, name).unlink(missing_ok=True)
         checksums = self.summary.get(CHECKSUMS_KEY)
         if not isinstance(checksums, Mapping) or is_summary_modified(
             folder / SUMMARY_FILE

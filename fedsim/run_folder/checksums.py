@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from fedsim.core import ScenarioError
 from fedsim.core.run_files import (
-    BACKUP_FOLDER,
     CHECKSUMMED_FILES,
     CHECKSUMMED_FOLDERS,
-    LOCK_FILE,
+    EVENT_LOG,
     ROUNDS_FILE,
     SPOOL_FILE,
     SUMMARY_FILE,
 )
 from fedsim.metrics.event_json import event_from_json
 from fedsim.metrics.spool import parse_spool_file_header
+from fedsim.run_folder.formats.event_log import locate_file
 from fedsim.run_folder.formats.summary import is_summary_modified, read_summary
+from fedsim.run_folder.state import has_lock_file, read_ending
 from fedsim.system.files import hash_file
 
 CHECKSUMS_KEY = "files"
@@ -27,15 +30,15 @@ CHECKSUMS_KEY = "files"
 
 def compute_file_checksums(folder: Path) -> dict[str, str]:
     """Return the sha256 of the run's files by relative path. Error logs and the summary itself are excluded."""
-    paths = [path for name in CHECKSUMMED_FILES if (path := folder / name).is_file()]
-    paths += sorted(path for name in CHECKSUMMED_FOLDERS for path in (folder / name).rglob("*") if path.is_file())
-    return {path.relative_to(folder).as_posix(): hash_file(path) for path in paths}
+    paths = {name: locate_file(folder, name) for name in CHECKSUMMED_FILES}
+    nested = sorted(path for name in CHECKSUMMED_FOLDERS for path in (folder / name).rglob("*"))
+    paths |= {path.relative_to(folder).as_posix(): path for path in nested}
+    return {name: hash_file(path) for name, path in paths.items() if path.is_file()}
 
 
 def has_rounds_csv_changed(folder: Path, summary: Mapping[str, Any]) -> bool:
     """Return whether rounds.csv has changed since the summary was written."""
-    checksums, rows = summary.get(CHECKSUMS_KEY), folder / ROUNDS_FILE
-    recorded = checksums.get(ROUNDS_FILE) if isinstance(checksums, Mapping) else None
+    recorded, rows = _get_checksum(summary, ROUNDS_FILE), folder / ROUNDS_FILE
     return recorded is not None and rows.is_file() and hash_file(rows) != recorded
 
 
@@ -44,7 +47,7 @@ def find_damaged_files(folder: Path) -> list[str]:
     problems = [*_find_invalid_event_lines(folder / SPOOL_FILE)]
     try:
         summary = read_summary(folder)
-        if not summary and (folder / LOCK_FILE).exists():  # The run is still in progress, or was killed.
+        if not summary and has_lock_file(folder):  # The run is still in progress, or was killed.
             return problems
         if not summary:
             return [f"{SUMMARY_FILE}: is missing", *problems]
@@ -54,19 +57,38 @@ def find_damaged_files(folder: Path) -> list[str]:
         return [f"{SUMMARY_FILE}: {error}", *problems]
     return (
         [*problems, *_describe_changed_files(folder, summary.get(CHECKSUMS_KEY))]
-        if are_checksums_current(folder, summary)
+        if are_checksums_current(folder)
         else problems
     )
 
 
-def are_checksums_current(folder: Path, summary: Mapping[str, Any]) -> bool:
+def are_checksums_current(folder: Path) -> bool:
     """Return whether the file checksums in a run's summary.json describe the run's latest attempt.
 
     They are outdated if the run was resumed and then killed before it could write a new summary.
     """
-    # Release 0.1 wrote neither a backup nor the key "folder", so only its lock file shows that it was killed.
-    killed = (folder / BACKUP_FOLDER).exists() or ("folder" not in summary and (folder / LOCK_FILE).exists())
-    return CHECKSUMS_KEY in summary and not killed
+    return CHECKSUMS_KEY in read_ending(folder)
+
+
+def is_log_intact(folder: Path, summary: Mapping[str, Any]) -> bool | None:
+    """Return whether the event log is as the run left it, or None if the summary does not say."""
+    if (recorded := _get_checksum(summary, EVENT_LOG)) is None:
+        return None
+    path = locate_file(folder, EVENT_LOG)
+    return path.is_file() and hash_file(path) == recorded
+
+
+def was_log_altered(folder: str, summary: Mapping[str, Any]) -> bool:
+    """A quicker test than `is_log_intact`, which trusts a log that is no newer than the summary."""
+    with suppress(OSError):
+        if os.stat(f"{folder}/{EVENT_LOG}").st_mtime <= os.stat(f"{folder}/{SUMMARY_FILE}").st_mtime:
+            return False
+    return is_log_intact(Path(folder), summary) is False
+
+
+def _get_checksum(summary: Mapping[str, Any], name: str) -> object:
+    checksums = summary.get(CHECKSUMS_KEY)
+    return checksums.get(name) if isinstance(checksums, Mapping) else None
 
 
 def _describe_changed_files(folder: Path, checksums: Any) -> Iterator[str]:
@@ -75,9 +97,9 @@ def _describe_changed_files(folder: Path, checksums: Any) -> Iterator[str]:
             yield f"{SUMMARY_FILE}: `{CHECKSUMS_KEY}` must be a mapping from file names to hashes"
         return
     for name, digest in checksums.items():
-        path = folder / name
+        path = locate_file(folder, name)
         try:
-            current = hash_file(path)
+            current = hash_file(path if path.exists() else folder / name)
         except FileNotFoundError:
             yield f"{name}: is missing"
         except (OSError, ValueError) as error:

@@ -1,4 +1,4 @@
-""".run.json: a run's id, scenario and inputs, the folder's format with its migrations, and the run's behaviors."""
+""".run.json: a run's id, scenario and inputs, and the run's behaviors."""
 
 from __future__ import annotations
 
@@ -13,27 +13,17 @@ from typing import Any
 from fedsim.core.behaviors import KERNELS_OF_0_3, RELEASES, Behaviors
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.errors import InputsChangedError
-from fedsim.core.file_formats import KEY, VersionedFormat
+from fedsim.core.file_formats import KEY
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.run_files import (
     METADATA_FILE,
 )
 from fedsim.metrics import output_paths
+from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.scenario import Scenario, find_parent_container, to_mapping
 from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from fedsim.system.files import atomic_write
 
-
-def _upgrade_run_metadata_from_format_1(metadata: dict[str, Any]) -> dict[str, Any]:
-    """Upgrade the content of a run's metadata file (.run.json) from format 1 to format 2.
-
-    Format 1 is that of release 0.1, which recorded neither the input files nor the scenario's hash.
-    """
-    return {"inputs": None, "scenario_hash": None, **metadata, "first_format": 1}
-
-
-# Formats from 3 on need no conversion. Each marks the runs that read and round as one release does.
-RUN_FORMAT = VersionedFormat("run folder", (_upgrade_run_metadata_from_format_1, dict, dict, dict, dict, dict, dict))
 KERNEL_RULES = 2
 """Marks a run that chooses its PyTorch kernel as release 0.4 does. Later changes follow from the folder's format."""
 METADATA_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)

@@ -1,10 +1,11 @@
-"""What a database should hold of a run, as read from the run's folder."""
+"""Read a run's description, rounds, vectors and notices from a folder of any release, without writing to it."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -14,13 +15,14 @@ from typing import Any
 import numpy.typing as npt
 
 from fedsim.core.errors import ScenarioError
-from fedsim.core.run_files import DEPLOYMENT_FILE, EVENT_LOG, METADATA_FILE, SPOOL_FILE
-from fedsim.metrics.event_json import event_from_json
+from fedsim.core.run_files import DEPLOYMENT_FILE, EVENT_LOG, METADATA_FILE, ROUNDS_FILE, SCENARIO_FILE, SPOOL_FILE
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.spool import HEADER_START
-from fedsim.run_folder.formats.event_log import decode_line
-from fedsim.run_folder.formats.rounds import count_complete_rounds, read_rows
-from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.checksums import is_log_intact
+from fedsim.run_folder.formats.event_log import decode_line, locate_file
+from fedsim.run_folder.formats.rounds import read_round_events, read_rows
+from fedsim.run_folder.formats.versions import RUN_FORMAT
+from fedsim.run_folder.state import read_ending, read_json, read_run_id
 
 _SCENARIO_HEADER = re.compile(r"\A(?:# .*: .*\n)*")
 
@@ -37,6 +39,9 @@ class RunRecord:
     notices : the notices, by the fields that identify one.
     tags : the notes by tag. Only a database holds them.
     missing : a phrase for each part that could not be found.
+    damage : a phrase for each file that is damaged, even if others have made up for it.
+    resumed : when its latest session began.
+    withdrawn : the rounds that it has gone back on, and may have trained again.
     vector_round : if given, all other rounds keep only the vector `participants`, which saves memory.
     """
 
@@ -48,18 +53,33 @@ class RunRecord:
     notices: dict[tuple[object, ...], Notice] = field(default_factory=dict)
     tags: dict[str, str] = field(default_factory=dict)
     missing: list[str] = field(default_factory=list)
+    damage: list[str] = field(default_factory=list)
+    resumed: float = 0.0
+    withdrawn: set[int] = field(default_factory=set)
     vector_round: int | None = None
 
     @property
     def updated(self) -> float:
         """The time of the latest result."""
-        return max([self.started.wall_time, *self.times.values()])
+        return max([self.started.wall_time, self.resumed, *self.times.values()])
+
+    @property
+    def last_round(self) -> int:
+        """The latest round with a result."""
+        return max(self.values, default=0)
+
+    @property
+    def problems(self) -> str:
+        """The damage and the missing parts in one line, which is empty for a whole run."""
+        lacking = [f"missing from the folder and its database: {'; '.join(self.missing)}"] if self.missing else []
+        return "; ".join([*self.damage, *lacking])
 
     def apply(self, event: Event) -> None:
         """Take in an event as a database does, whichever run it names."""
         match event:
             case RunStarted():
                 self.started = replace(event, run=self.started.run, wall_time=self.started.wall_time or event.wall_time)
+                self.resumed = float(event.wall_time)
             case RoundDone() | Evaluated():
                 self.times[event.round] = float(event.wall_time)
                 self.values.setdefault(event.round, {}).update(event.values)
@@ -70,6 +90,7 @@ class RunRecord:
                 self.notices[identify_notice(event)] = replace(event, run=self.started.run)
             case RolledBack():
                 for round in [round for round in self.values if round > event.round]:
+                    self.withdrawn.add(round)
                     del self.values[round], self.vectors[round], self.times[round]
                 self.notices = {
                     key: one for key, one in self.notices.items() if one.client is None or one.round <= event.round
@@ -87,6 +108,15 @@ class RunRecord:
                 wall_time=self.times[round],
             )
 
+    def list_curves(self) -> dict[str, tuple[list[int], list[float]]]:
+        """Return the rounds and the values of each metric."""
+        curves: dict[str, tuple[list[int], list[float]]] = defaultdict(lambda: ([], []))
+        for round in sorted(self.values):
+            for name, value in self.values[round].items():
+                curves[name][0].append(round)
+                curves[name][1].append(value)
+        return dict(curves)
+
     def list_events(self) -> list[Event]:
         """Return events that give a database the whole run."""
         rounds = self.describe_rounds(sorted(self.values))
@@ -98,21 +128,26 @@ def identify_notice(notice: Notice) -> tuple[object, ...]:
     return notice.round, notice.kind[:64], notice.client, (notice.host or "")[:200], notice.attempt
 
 
-def read_run_id(folder: Path) -> str | None:
-    """Return the id of the run in a folder, or None if there is none."""
-    for name in (METADATA_FILE, DEPLOYMENT_FILE, "summary.json"):
-        if isinstance(run := _read_json(folder / name).get("run"), str):
-            return run
-    # A Flower app that was killed has no other record of its id.
-    with suppress(OSError, ValueError), open(folder / EVENT_LOG, "rb") as file:
-        return event_from_json(file.readline()).run
-    return None
-
-
 def read_settings(folder: Path) -> dict[str, Any]:
-    """Return a run's scenario as a mapping, without loading its plugins. It is empty if there is none."""
-    scenario = (_read_json(folder / METADATA_FILE) or _read_json(folder / DEPLOYMENT_FILE)).get("scenario")
+    """Return a run's scenario as a mapping, or {}, without loading its plugins. May raise NewerFormatError."""
+    metadata = read_json(folder / METADATA_FILE)
+    if isinstance(version := metadata.get("format"), int) and version > 0:
+        metadata = RUN_FORMAT.upgrade(metadata, folder)
+    scenario = (metadata or read_json(folder / DEPLOYMENT_FILE)).get("scenario")
     return scenario if isinstance(scenario, dict) else {}
+
+
+def read_scenario_text(folder: str | Path) -> tuple[str, float]:
+    """Return a run's resolved scenario without its header, and when it was written; or "" and 0."""
+    with suppress(OSError), open(f"{folder}/{SCENARIO_FILE}", "rb", buffering=0) as file:
+        return _SCENARIO_HEADER.sub("", file.read().decode(errors="replace"), 1), os.fstat(file.fileno()).st_mtime
+    return "", 0.0
+
+
+def has_short_log(folder: str) -> bool:
+    """Return whether a run has an event log that is about as quick to read as a database."""
+    path = locate_file(Path(folder), EVENT_LOG)
+    return os.path.isfile(path) and path.stat().st_size < 2**22
 
 
 def read_folder(
@@ -127,43 +162,59 @@ def read_folder(
     run = read_run_id(folder)
     if run is None:
         raise ScenarioError(f"{folder}: is not a run folder, or its {METADATA_FILE} is missing or damaged")
-    summary = read_summary(folder)
-    # A resumed run keeps its old summary, and a backup of it, until it ends.
-    has_ended = "status" in summary and summary != _read_json(folder / ".earlier" / "summary.json")
-    last = summary.get("rounds", 0) if has_ended else count_complete_rounds(folder / "rounds.csv")
-    described = _describe_run(folder, run, summary)
+    summary = read_ending(folder)
+    described = describe_start(folder, run, summary)
     record = RunRecord(replace(described, wall_time=0.0), vector_round=vector_round)
-    damaged = _replay(folder / EVENT_LOG, record)
-    gaps = {*range(1, last + 1)} - record.values.keys()
-    if record.started.wall_time and not has_ended and gaps == {last}:
-        # A round gets its row just before its event.
-        gaps.clear()
-    if gaps or damaged or not record.started.wall_time:
+    gaps = _read_log(folder, summary, record)
+    if gaps or record.damage or not record.started.wall_time:
         older = RunRecord(replace(described, wall_time=0.0), vector_round=vector_round)
         for event in read_database(run):
             older.apply(event)
         _replay(folder / SPOOL_FILE, older)
         began = older.started.wall_time or record.started.wall_time or described.wall_time
         record.started = replace((record if record.started.wall_time else older).started, wall_time=began)
-        if damaged and last not in older.values:
-            record.missing.append(f"what line {damaged[0]} of {EVENT_LOG} held, which is damaged")
-        _fill_gaps(record, older, {*range(1, last + 1)} if damaged else gaps, folder)
+        _fill_gaps(record, older, gaps, folder)
     name = described.name or record.started.name
     record.started = replace(record.started, name=name, scenario=described.scenario, folder=described.folder)
-    if has_ended:
+    if "status" in summary:
         record.ended = RunEnded(run=run, status=summary["status"], summary=summary, wall_time=record.updated)
     return record
 
 
+def _read_log(folder: Path, summary: Mapping[str, Any], record: RunRecord) -> set[int]:
+    """Fill a record from the event log, note any damage, and return the rounds that may be incomplete."""
+    is_intact = is_log_intact(folder, summary)
+    # The table is read first, so that it is at most one row ahead of the log of a run that is training.
+    rows = [] if is_intact else read_round_events(record.started.run, folder / ROUNDS_FILE)
+    path = locate_file(folder, EVENT_LOG)
+    damaged = _replay(path, record)
+    short = [row for row in rows if row.values.keys() - record.values.get(row.round, {}).keys()]
+    last = summary.get("rounds", len(rows))
+    if record.started.wall_time and not summary and [row.round for row in short] == [last]:
+        # A round gets its row just before its event.
+        if last in record.values:
+            record.values[last] |= short[0].values
+        short, last = [], last - 1
+    if damaged:
+        record.damage.append(f"line {damaged[0]} of {EVENT_LOG} is damaged")
+    elif is_intact is False or (short and record.values and short[-1].round >= record.last_round):
+        record.damage.append(f"{EVENT_LOG} {'was cut short or altered' if path.exists() else 'is missing or damaged'}")
+    rounds = {*range(1, last + 1)}
+    return rounds if record.damage else rounds - record.values.keys()
+
+
 def _fill_gaps(record: RunRecord, older: RunRecord, gaps: set[int], folder: Path) -> None:
     """Take rounds from rounds.csv, and from the database what that file has no place for."""
-    rows = {row.pop("round", ""): row for row in read_rows(folder / "rounds.csv")}
+    rows = {row.pop("round", ""): row for row in read_rows(folder / ROUNDS_FILE)}
     if lacking := gaps - older.values.keys() - record.values.keys():
         record.missing += ["round 0"] * (0 not in older.values and 0 not in record.values)
         record.missing.append(f"the clients' vectors, the notices and the dotted metrics of {len(lacking)} rounds")
     for round in sorted({0, *gaps}):
-        own = {name: float(cell) for name, cell in rows.get(str(round), {}).items() if cell}
-        if values := older.values.get(round, {}) | own | record.values.get(round, {}):
+        cells = rows.get(str(round), {})
+        own = {name: float(cell) for name, cell in cells.items() if cell}
+        # An empty cell counts too: the database may have the final evaluation of a run that was extended since.
+        further = {name: value for name, value in older.values.get(round, {}).items() if name not in cells}
+        if values := further | own | record.values.get(round, {}):
             record.values[round] = values
             record.vectors[round] = older.vectors.get(round, {}) | record.vectors.get(round, {})
             record.times.setdefault(round, older.times.get(round, record.started.wall_time))
@@ -186,12 +237,10 @@ def _replay(path: Path, record: RunRecord) -> list[int]:
     return damaged
 
 
-def _describe_run(folder: Path, run: str, summary: Mapping[str, Any]) -> RunStarted:
-    settings, path = read_settings(folder), folder / "scenario.yaml"
-    if path.is_file():
-        text = _SCENARIO_HEADER.sub("", path.read_text("utf-8", "replace"))
-    else:
-        text, path = json.dumps(settings, indent=1), folder
+def describe_start(folder: Path, run: str, summary: Mapping[str, Any]) -> RunStarted:
+    """Describe a run from its settings and its summary, without reading its rounds."""
+    settings = read_settings(folder)
+    text, written = read_scenario_text(folder)
     strategy, data = settings.get("strategy"), settings.get("data")
     return RunStarted(
         run=run,
@@ -200,16 +249,9 @@ def _describe_run(folder: Path, run: str, summary: Mapping[str, Any]) -> RunStar
         seed=summary.get("seed", settings.get("seed", 0)),
         num_clients=summary.get("clients", data.get("clients") if isinstance(data, dict) else 0) or 0,
         rounds=settings.get("rounds", summary.get("rounds", 0)),
-        scenario=text,
+        scenario=text or json.dumps(settings, indent=1),
         scenario_hash=summary.get("scenario_hash", ""),
         versions=summary.get("versions", {}),
         folder=os.path.abspath(folder),
-        wall_time=path.stat().st_mtime,
+        wall_time=written or folder.stat().st_mtime,
     )
-
-
-def _read_json(path: Path) -> dict[str, Any]:
-    with suppress(OSError, ValueError, RecursionError):
-        if isinstance(content := json.loads(path.read_bytes()), dict):
-            return content
-    return {}

@@ -6,7 +6,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +26,7 @@ from fedsim.core.run_files import (
 from fedsim.core.state_serialization import save_arrays
 from fedsim.run_folder.backup import RunResultsBackup
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
+from fedsim.run_folder.formats.event_log import reveal_log
 from fedsim.run_folder.formats.summary import write_summary
 from fedsim.system.files import atomic_write, remove_temporary_files, reporting_disk_errors
 from fedsim.system.process_resources import lock_file
@@ -54,6 +55,7 @@ class RunFolder:
     def release(self) -> None:
         """Unlock the run folder, so that another process can write to it."""
         if self.holds_lock():
+            reveal_log(self.path)
             # Remove the file before closing it. Afterward, it may already belong to the next owner.
             (self.path / LOCK_FILE).unlink(missing_ok=True)
         os.close(self._lock)
@@ -126,13 +128,10 @@ def _acquire_lock(path: Path) -> int:
     return file
 
 
-def wait_for_folder_locks(locks: Iterable[Path], patience_s: float) -> None:
-    """Wait until other processes have finished writing to some run folders, for at most `patience_s` seconds.
-
-    `locks` are the lock files of these folders.
-    """
+def wait_for_folder_locks(study: Path, patience_s: float) -> None:
+    """Wait until other processes have finished writing to a study's runs, for at most `patience_s` seconds."""
     deadline = time.monotonic() + patience_s
-    for path in locks:
+    for path in study.glob(f"*/{LOCK_FILE}"):
         while _is_run_folder_locked(path) and time.monotonic() < deadline:
             time.sleep(0.05)
 

@@ -32,7 +32,7 @@ from fedsim.service.run_index import RunIndex
 from fedsim.service.trials import Trials
 from fedsim.store import queries
 from fedsim.store.database import Store
-from fedsim.store.search import RunFilter, name_tuned_study
+from fedsim.store.search import RunFilter, find_trials
 
 MAX_STREAMS = 100
 _NO_RUN = "there is no run with this id; GET /api/runs lists the runs"
@@ -297,7 +297,7 @@ def _add_page_routes(router: APIRouter, state: ServiceState) -> None:
         """Return the charts that compare runs. Unknown runs are left out, unless all are unknown."""
         store = state.find_store(*run)
         page = pages.build_compare_page(store, run, metric, Drawing(x, band, smooth), is_apart=seeds == "apart")
-        are_trials = store is not state.store or any(name_tuned_study(store, row.folder) for row in store.runs(run))
+        are_trials = store is not state.store or not find_trials(store).keys().isdisjoint(run)
         return JSONResponse(page | {"are_trials": are_trials})
 
     @router.get("/runs/{run}/charts", responses=NOT_FOUND_ERROR)

@@ -17,7 +17,7 @@ from fedsim.analysis.results.run_set import RecordedRun, RunSet
 from fedsim.store.database import RunRow, Store
 from fedsim.store.queries import RUNS
 from fedsim.store.schema import split_parameters
-from fedsim.store.search import name_tuned_study
+from fedsim.store.search import find_trials
 
 IDS_PER_QUERY = 500
 _VERSIONS = ("run", "status", "round", "updated", "folder")
@@ -71,8 +71,9 @@ class RunIndex:
     def read(self) -> dict[str, RecordedRun]:
         """Return all runs by id, newest first."""
         with self._lock:
+            trials = find_trials(self.store)
             with self.store.read_connection() as connection:
-                rows = [*self._update_rows(connection)]
+                rows = [*self._update_rows(connection, trials)]
             rows.sort(key=attrgetter("started", "run"))
             runs = {}
             # Plans are read again, because a study can change its labels without touching a run.
@@ -83,13 +84,15 @@ class RunIndex:
             self._runs = runs
             return runs
 
-    def _update_rows(self, connection: Connection) -> Iterator[RunRow]:
+    def _update_rows(self, connection: Connection, trials: Mapping[str, str]) -> Iterator[RunRow]:
         get_version = attrgetter(*_VERSIONS)
         changed = []
         for version in connection.execute(self.store.select_runs(*_VERSIONS)).cursor.fetchall():
+            if trials.get(version[0], "") != self.trials:
+                continue
             if (old := self._runs.get(version[0])) and get_version(old.row) == version:
                 yield old.row
-            elif name_tuned_study(self.store, version[-1]) == self.trials:
+            else:
                 changed.append(version[0])
         for ids in split_parameters(changed):
             yield from _read_rows(connection, self.store.select_runs(*_ROWS).where(RUNS.run.in_(ids)))

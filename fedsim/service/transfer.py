@@ -17,6 +17,7 @@ from fedsim.metrics.event_json import event_to_dict, to_json_types
 from fedsim.metrics.events import Notice
 from fedsim.metrics.passwords import hide_event_passwords, hide_nested_passwords
 from fedsim.metrics.service_client import RECEIPT_HEADER
+from fedsim.run_folder.discovery import PLAN_FILE, get_tuned_folder
 from fedsim.service.api import Name, RoundNumber, ServiceState
 from fedsim.service.errors import API_ERRORS, CONFLICT_ERROR, FORBIDDEN_ERROR, NOT_FOUND_ERROR
 from fedsim.service.run_event_schemas import MAX_NAME_LENGTH, Count, EventBatch, LongText, RunId
@@ -25,9 +26,10 @@ from fedsim.store.database import RunRow, Store
 from fedsim.store.event_writer import write_events
 from fedsim.store.export import VectorForm, find_next_round, read_rounds
 from fedsim.store.liveness import record_heartbeat
+from fedsim.store.plans import is_known_study
 from fedsim.store.receipts import MissingEventsError, check_receipt, issue_receipt
 from fedsim.store.run_ownership import RunOwnershipError, check_run_ownership, record_run_ownership
-from fedsim.store.sync import PLAN_FILE, find_plan
+from fedsim.store.sync import find_plan
 
 ROUNDS_PER_PAGE = 1_000
 _PLAN_ENTRY = TypeAdapter(PlanEntry)
@@ -221,10 +223,11 @@ def _add_export_routes(router: APIRouter, state: ServiceState) -> None:
 
 def _describe_runs(store: Store, rows: Sequence[RunRow]) -> list[dict[str, Any]]:
     notes, hashes = tags.read_tags(store, [row.run for row in rows]), plans.find_plan_hashes(store, rows)
+    trials = {row.run for row in rows if is_known_study(store, get_tuned_folder(row.folder))}
     return [
         to_json_types(vars(row))
         | hide_nested_passwords({"scenario": row.scenario, "summary": row.summary})
-        | {"tags": notes.get(row.run, {}), "plan": hashes.get(row.run)}
+        | {"tags": notes.get(row.run, {}), "plan": hashes.get(row.run), "is_trial": row.run in trials}
         for row in rows
     ]
 

@@ -16,9 +16,9 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.database_address import get_sqlite_file
 from fedsim.service.run_index import RunIndex
 from fedsim.store.database import Store
-from fedsim.store.queries import RUNS, Unreachable
+from fedsim.store.queries import Unreachable
 from fedsim.store.schema import StoreError
-from fedsim.store.search import name_tuned_study
+from fedsim.store.search import find_trials
 
 DATABASE_FILE = "fedsim.db"
 _PLACE = f"tuning/{DATABASE_FILE}"
@@ -40,9 +40,7 @@ class Trials:
         return sorted({*self._list_on_disk(), *self._list_stored()})
 
     def _list_stored(self) -> set[str]:
-        with self._store.read_connection() as connection:
-            folders = connection.scalars(self._store.select_runs("folder").where(RUNS.folder.contains("/tuning/")))
-            return {name_tuned_study(self._store, folder) for folder in folders} - {""}
+        return {*find_trials(self._store).values()}
 
     def _list_on_disk(self) -> list[str]:
         paths = glob(f"*/{_PLACE}", root_dir=self._home) if self._home else []

@@ -1,8 +1,6 @@
-"""Find a finished run by its scenario hash, and copy its rows within a database or into another one."""
+"""Find a finished run by its scenario hash, and copy its rows into another database."""
 
 from __future__ import annotations
-
-from collections.abc import Mapping
 
 from sqlalchemy import select
 
@@ -22,8 +20,8 @@ def find_folders_by_scenario_hash(store: Store) -> dict[str, list[str]]:
     return folders
 
 
-def copy_run_rows(source: Store, target: Store, run: str, changes: Mapping[str, str]) -> None:
-    """Copy a run with its metrics in one transaction. `changes` replaces columns of the run, including its id."""
+def copy_run_rows(source: Store, target: Store, run: str) -> None:
+    """Copy a run with its metrics in one transaction."""
     with source.read_connection() as connection:
         rows = {
             table: connection.execute(select(table).where(table.c.run == run)).mappings().all()
@@ -31,6 +29,5 @@ def copy_run_rows(source: Store, target: Store, run: str, changes: Mapping[str, 
         }
     with target.write_transaction() as connection:
         for table, found in rows.items():
-            replaced = changes if table is schema.runs else {"run": changes["run"]}
             if found:
-                connection.execute(table.insert(), [{**row, **replaced} for row in found])
+                connection.execute(table.insert(), [dict(row) for row in found])

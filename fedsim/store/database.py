@@ -183,9 +183,9 @@ class Store:
         if since > 0:
             query = query.where(table.c.round >= since)
         with self._engine.connect() as connection:
-            rows = connection.execute(query.order_by(table.c.run, table.c.metric, table.c.round)).all()
+            rows = connection.execute(query.order_by(table.c.run, table.c.metric, table.c.round)).cursor.fetchall()
         nan = float("nan")
-        return [(run, round, metric, nan if value is None else value) for run, round, metric, value in rows]
+        return [(*row[:3], nan) if row[3] is None else row for row in rows]
 
     def count_stored_rounds(self, run: str, last: int) -> dict[str, int]:
         """Return, for each metric of a run, how many of the rounds 1 to `last` have a value."""

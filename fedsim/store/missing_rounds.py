@@ -1,8 +1,6 @@
 """Find the rounds in rounds.csv that are missing from the results database, so that they can be written again.
 
 The database's file or its write-ahead log may be removed, damaged or replaced during a run or before a resume.
-rounds.csv can restore the metrics of every round. The initial evaluation and the per-client vectors exist only in the
-database.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ from fedsim.core.errors import ScenarioError
 from fedsim.core.run_files import (
     ROUNDS_FILE,
 )
-from fedsim.metrics.events import RoundDone, RunEnded, RunStarted
+from fedsim.metrics.events import RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.passwords import hide_passwords
 from fedsim.run_folder.reader import read_folder
 from fedsim.store.database import Store
@@ -84,7 +82,9 @@ def resend_rounds_to_database(
     try:
         record = read_folder(Path(started.folder))
         with Store(store) as database:
-            database.write([started, *record.describe_rounds(record.values), *record.notices.values(), ended])
+            # A restored database may hold an evaluation that an extension has withdrawn.
+            reset = [] if record.problems else [RolledBack(run=started.run, round=0)]
+            database.write([started, *reset, *record.describe_rounds(record.values), *record.notices.values(), ended])
         if record.missing and not rewrite_all:
             log.warning("%s lacks %s", started.folder, "; ".join(record.missing))
     except Exception as error:  # No database error should fail a finished run.

@@ -8,6 +8,7 @@ from hashlib import sha256
 
 from sqlalchemy import Connection, delete, func, select
 
+from fedsim.run_folder.discovery import get_tuned_folder, is_study
 from fedsim.store import schema
 from fedsim.store.database import RunRow, Store
 from fedsim.store.event_writer import build_upsert, sanitize_text
@@ -33,6 +34,15 @@ def read_plan_hash(connection: Connection, sender: str, folder: str) -> str | No
     query = select(_PLANS.hash).where(_PLANS.study == _identify_study(folder), _PLANS.sender == sender)
     found: str | None = connection.scalar(query)
     return found
+
+
+def is_known_study(store: Store, folder: str) -> bool:
+    """Return whether a folder is a study on this machine, or one that has sent its plan."""
+    if not folder or is_study(folder):
+        return bool(folder)
+    query = select(_PLANS.hash).where(_PLANS.study == _identify_study(folder)).limit(1)
+    with store.read_connection() as connection:
+        return schema.plans.name in store.tables and connection.scalar(query) is not None
 
 
 def read_plan_text(store: Store, hash: str) -> str:
@@ -63,6 +73,6 @@ def find_plan_hashes(store: Store, rows: Sequence[RunRow]) -> dict[str, str]:
 def delete_unused_plans(connection: Connection, run_folders: Sequence[str]) -> None:
     """Delete the plans of the studies around these folders that have no run left."""
     runs = schema.runs.c
-    for study in {folder.rpartition(os.sep)[0] for folder in run_folders}:
+    for study in {folder.rpartition(os.sep)[0] for folder in run_folders} | {*map(get_tuned_folder, run_folders)}:
         if not connection.scalar(select(func.count()).where(runs.folder.startswith(study + os.sep, autoescape=True))):
             connection.execute(delete(schema.plans).where(_PLANS.study == _identify_study(study)))

@@ -122,6 +122,9 @@ blocks = Table(
 heartbeats = Table("fedsim_heartbeats", metadata, Column("run", String(64), primary_key=True))
 """The runs that send heartbeats; see `fedsim.store.liveness`. Added like `blocks`, as are the following tables."""
 
+deleted = Table("fedsim_deleted", metadata, Column("run", String(64), primary_key=True))
+"""The runs that were deleted while their folders stayed. Without it, they would look like runs that were lost."""
+
 receipts = Table(
     "fedsim_receipts",
     metadata,
@@ -161,7 +164,7 @@ def create_or_check_tables(connection: Connection) -> None:
         connection.execute(version.insert().values(version=VERSION))
         return
     check_schema_version(connection)
-    for table in (senders, tags, blocks, heartbeats, receipts, plans):
+    for table in (senders, tags, blocks, heartbeats, deleted, receipts, plans):
         if table.name not in existing:
             table.create(connection)
 

@@ -11,8 +11,10 @@ from typing import NamedTuple
 from sqlalchemy import and_, select, true
 
 from fedsim.metrics.database_address import get_sqlite_file
+from fedsim.run_folder.discovery import TUNING_FOLDER, get_tuned_folder, is_study
 from fedsim.store import schema
 from fedsim.store.database import Store
+from fedsim.store.plans import is_known_study
 from fedsim.store.tags import read_tags
 
 RUNS = schema.runs.c
@@ -74,11 +76,12 @@ def find_runs(store: Store, which: RunFilter) -> list[RunSearchResult]:
     with store.read_connection() as connection:
         rows = connection.execute(query).cursor.fetchall()  # much faster than Row objects for thousands of runs
         reference_folder = connection.execute(select(RUNS.folder).where(RUNS.run == which.same_study_as)).scalar() or ""
-    tags, home, words = read_tags(store), _find_database_folder(store), (which.text or "").casefold().split()
+    tags, home, words = read_tags(store), find_database_folder(store), (which.text or "").casefold().split()
     study_folder = _get_study_folder(reference_folder, home)
+    trials = {} if which.trials is None else find_trials(store)
     matches = []
     for row in rows:
-        if which.trials is not None and name_tuned_study(store, row[5]) != which.trials:
+        if which.trials is not None and trials.get(row[0], "") != which.trials:
             continue
         run_tags = tags.get(row[0], {})
         if (which.tag is not None and which.tag not in run_tags) or (which.tag != ARCHIVED and ARCHIVED in run_tags):
@@ -100,21 +103,26 @@ def find_runs(store: Store, which: RunFilter) -> list[RunSearchResult]:
 
 def name_study(store: Store, folder: str) -> str:
     """Return the `group` of the run in a folder."""
-    return RunSearchResult("", folder, _find_database_folder(store)).group
+    return RunSearchResult("", folder, find_database_folder(store)).group
 
 
-def name_tuned_study(store: Store, folder: str) -> str:
-    """Return the name of the study whose tuning trial is in a folder, or "" for a run that is listed as usual.
+def find_trials(store: Store) -> dict[str, str]:
+    """Return the name of each tuning trial's study, by the trial's id.
 
-    A trial lies in STUDY/tuning. It is listed as usual by the database of its own that lies there too.
+    A trial lies in STUDY/tuning, where STUDY has sent its plan or is a study on this machine. The database of its own
+    that lies there too lists it as a usual run.
     """
-    parent = folder.rpartition(os.sep)[0]
-    if not parent.endswith(f"{os.sep}tuning") or _find_database_folder(store).endswith(f"{os.sep}tuning"):
-        return ""
-    return name_study(store, parent)
+    home = find_database_folder(store)
+    if os.path.basename(home) == TUNING_FOLDER and is_study(os.path.dirname(home)):
+        return {}
+    with store.read_connection() as connection:
+        rows = connection.execute(select(RUNS.run, RUNS.folder).where(RUNS.folder.contains(f"/{TUNING_FOLDER}/")))
+        folders = {run: get_tuned_folder(folder) for run, folder in rows}
+    studies = {folder for folder in {*folders.values()} if is_known_study(store, folder)}
+    return {run: os.path.basename(folder) for run, folder in folders.items() if folder in studies}
 
 
-def _find_database_folder(store: Store) -> str:
+def find_database_folder(store: Store) -> str:
     """Return the folder that contains the SQLite results database, or "" for a database server.
 
     Runs directly in that folder belong to no comparison or sweep.

@@ -18,8 +18,8 @@ from fedsim.metrics.events import Event, RolledBack, RunStarted
 from fedsim.metrics.service_client import COMMAND_TIMEOUT_S, NETWORK_ERRORS, HttpStatusError, ServiceClient
 from fedsim.metrics.sinks.spooled import SenderRejectedError, SpoolingSink
 from fedsim.metrics.spool import UndeliveredEventFile
-from fedsim.run_folder.reader import read_run_id
-from fedsim.store.sync import find_plan, send_batch, send_plan, split_events_into_batches, sync_run
+from fedsim.run_folder.state import read_run_id
+from fedsim.store.sync import announce_trial, find_plan, send_batch, send_plan, split_events_into_batches, sync_run
 
 log = logging.getLogger(__name__)
 
@@ -88,14 +88,16 @@ class HttpSink(SpoolingSink):
         if read_run_id(self._folder) != run:
             return False
         result = sync_run(self._service, self._folder)
-        if result.rounds and (problems := "; ".join((*result.missing, *result.rejected[:1]))):
+        if result.rounds and (problems := "; ".join(filter(None, (result.problems, *result.rejected[:1])))):
             log.warning("%s may lack parts of this run (%s); run `fedsim sync %s`", self, problems, self._folder)
         return True
 
     def _send_events(self, events: Sequence[Event]) -> None:
         for event in events:
-            if isinstance(event, RunStarted) and event.folder and (plan := find_plan(Path(event.folder).parent)):
-                send_plan(self._service, plan)
+            if isinstance(event, RunStarted) and event.folder:
+                announce_trial(self._service, event.folder)
+                if plan := find_plan(Path(event.folder).parent):
+                    send_plan(self._service, plan)
         for run, own in groupby(events, lambda event: event.run):
             for batch in split_events_into_batches(own):
                 rejected = send_batch(self._service, batch, self._receipts.get(run))

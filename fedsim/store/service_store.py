@@ -12,6 +12,7 @@ from typing import Any
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.event_json import event_from_dict
 from fedsim.metrics.service_client import ServiceClient
+from fedsim.run_folder.discovery import EMPTY_PLAN, get_tuned_folder
 from fedsim.store import schema, tags
 from fedsim.store.database import RunRow, Store
 from fedsim.store.event_writer import sanitize_text
@@ -80,6 +81,8 @@ class ServiceStore(Store):
                 # The service does not name senders, so a plan's hash stands in for its sender.
                 if row["plan"]:
                     connection.execute(schema.senders.insert(), {"run": row["run"], "sender": row["plan"]})
+            for study in {get_tuned_folder(row["folder"]) for row in rows if row.get("is_trial")}:
+                store_plan(connection, "trials", study, EMPTY_PLAN)
             for hash, study in {(row["plan"], row["folder"].rpartition(os.sep)[0]) for row in rows if row["plan"]}:
                 store_plan(connection, hash, study, plans[hash])
 

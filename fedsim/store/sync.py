@@ -17,11 +17,12 @@ from fedsim.metrics.event_json import array_to_bytes, event_from_dict, event_to_
 from fedsim.metrics.events import Event, RolledBack
 from fedsim.metrics.passwords import hide_event_passwords, hide_nested_passwords, hide_passwords
 from fedsim.metrics.service_client import HttpStatusError, ServiceClient, ignoring_not_found
-from fedsim.run_folder.reader import RunRecord, read_folder, read_run_id
+from fedsim.run_folder.discovery import EMPTY_PLAN, PLAN_FILE, get_tuned_folder, is_trial
+from fedsim.run_folder.reader import RunRecord, read_folder
+from fedsim.run_folder.state import has_scenario, read_run_id
 
 log = logging.getLogger(__name__)
 
-PLAN_FILE = ".plan.json"
 PERMANENT_ERROR_STATUSES = (400, 413, 422)
 """HTTP statuses that a retry cannot change: the content is invalid or too large."""
 BATCH_BYTES, BATCH_EVENTS = 900_000, 1_000
@@ -35,7 +36,7 @@ class SyncResult:
 
     rounds: int = 0
     has_changed: bool = False
-    missing: tuple[str, ...] = ()
+    problems: str = ""
     rejected: tuple[str, ...] = ()
     is_behind: bool = False
 
@@ -53,11 +54,16 @@ def sync_run(service: ServiceClient, folder: Path, read: Callable[[Path], RunRec
     while pages:
         for event in pages.pop()["events"]:
             stored.apply(event_from_dict(event))
-    if row and row["round"] > max(record.values, default=0) and (record.missing or row["updated"] > record.updated):
-        return SyncResult(is_behind=True)
-    # A copy of a folder does not take the place of the original.
-    if row and row["folder"] != record.started.folder and read_run_id(Path(row["folder"])) == run:
+    is_copy = bool(row) and row["folder"] != record.started.folder and read_run_id(Path(row["folder"])) == run
+    if row and _is_behind(record, row, is_copy=is_copy):
+        return SyncResult(problems=record.problems, is_behind=True)
+    # A copy of a folder takes the place of the original only if it has more rounds.
+    if is_copy and record.last_round <= row["round"]:
         record.started = replace(record.started, folder=row["folder"])
+    if row and not has_scenario(folder):
+        record.started = replace(record.started, scenario=row["scenario"])
+    if not row.get("is_trial"):
+        announce_trial(service, record.started.folder)
     events, rounds = _list_changes(record, stored, row)
     plan = find_plan(Path(record.started.folder).parent)
     has_new_plan = plan is not None and plan.hash != row.get("plan")
@@ -72,7 +78,18 @@ def sync_run(service: ServiceClient, folder: Path, read: Callable[[Path], RunRec
     with ignoring_not_found():
         for tag, note in tags.items():
             service.post("/api/tags", runs=[run], tag=tag, note=note)
-    return SyncResult(rounds, bool(events or tags or has_new_plan), tuple(record.missing), tuple(rejected))
+    return SyncResult(rounds, bool(events or tags or has_new_plan), record.problems, tuple(rejected))
+
+
+def _is_behind(record: RunRecord, row: Mapping[str, Any], *, is_copy: bool) -> bool:
+    """Return whether the service knows a later state of the run than the folder does."""
+    has_news = record.updated > row["updated"]
+    if row["round"] > record.last_round:
+        # Only the log that held the service's last round can take it back.
+        return bool(record.problems) or not has_news or row["round"] not in record.withdrawn
+    if row["round"] < record.last_round or has_news:
+        return False
+    return row["ended"] is not None if record.ended is None else is_copy and row["ended"] is None
 
 
 def _list_changes(record: RunRecord, stored: RunRecord, row: Mapping[str, Any]) -> tuple[list[Event], int]:
@@ -83,13 +100,15 @@ def _list_changes(record: RunRecord, stored: RunRecord, row: Mapping[str, Any]) 
     was_resumed = ended is None and row.get("ended") is not None and row["ended"] < record.updated
     if was_resumed or any(row.get(name) != getattr(started, name) for name in _DESCRIPTION):
         events.append(started)
-    # What an incomplete folder lacks may be right on the service.
-    undone = [] if record.missing else [round for round in stored.values if round and _has_more(stored, record, round)]
+    undone = [round for round in stored.values if round and _has_more(stored, record, round)]
+    # What a damaged folder lacks may be right on the service. An unfinished log has no checksum to vouch for it.
+    if record.problems or (ended is None and record.updated <= row.get("updated", 0)):
+        undone = []
     if undone:
         events.append(RolledBack(run=started.run, round=min(undone) - 1, wall_time=record.updated))
         stored.apply(events[-1])
     rounds = [round for round in sorted(record.values) if not _is_stored(record, stored, round)]
-    last = max(record.values, default=0)
+    last = record.last_round
     # The last round sets the run's progress, and the time from which it counts as lost.
     if last and last not in rounds and (row.get("round", 0) < last or (events and ended is None)):
         rounds.append(last)
@@ -144,11 +163,18 @@ def _read_plan(study: str, version: tuple[int, ...]) -> Plan:
     return Plan(study, text, hash_plan(text))
 
 
+def announce_trial(service: ServiceClient, folder: str) -> None:
+    """If a run is a trial, tell the service that its study exists. The study has no plan until it is tuned."""
+    if is_trial(folder):
+        send_plan(service, Plan(get_tuned_folder(folder), EMPTY_PLAN, hash_plan(EMPTY_PLAN)))
+
+
 def send_plan(service: ServiceClient, plan: Plan) -> None:
     """Send a plan, unless the service has it or is too old for it. All runs of a study offer the same one."""
     with ignoring_not_found():
         try:
-            if service.post("/api/plans", folder=plan.folder).get("hash") != plan.hash:
+            stored = service.post("/api/plans", folder=plan.folder).get("hash")
+            if stored is None or (stored != plan.hash and plan.text != EMPTY_PLAN):
                 service.post("/api/plans", folder=plan.folder, text=plan.text)
         except HttpStatusError as error:
             if error.status not in PERMANENT_ERROR_STATUSES:

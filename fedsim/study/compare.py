@@ -28,6 +28,7 @@ from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric
 from fedsim.models.lora import find_lora
+from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_mapping
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.lost_values import warn_of_lost_values
@@ -48,7 +49,7 @@ from fedsim.study.runner import StudyRunner
 from fedsim.study.search.held_out import SplitFixer
 from fedsim.study.search.optimized_metric import check_metric_is_reported, warn_if_not_measured
 from fedsim.study.search.stored_tuning import continue_as, find_earlier_release, note_tuning
-from fedsim.study.search.tuning import TUNING_FOLDER, TuningGrid, build_tuning_grid, free_default_options
+from fedsim.study.search.tuning import TuningGrid, build_tuning_grid, free_default_options
 from fedsim.study.search.tuning_options import HyperparameterTuningOptions, list_setting_keys, read_tuning_request
 from fedsim.study.search.tuning_runs import TuningProgress, name_trial, run_searches
 from fedsim.study.seeds import choose_seeds, warn_of_unused_seeds

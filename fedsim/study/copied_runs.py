@@ -6,51 +6,44 @@ the same places. A copy gets an id of its own, so that resuming or deleting one 
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from sqlalchemy.exc import SQLAlchemyError
 
 from fedsim.analysis.frames import open_database_for_reading
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import FedsimError
-from fedsim.core.run_files import (
-    CHECKPOINT_FOLDER,
-    LOCK_FILE,
-    MANIFEST_FILE,
-    METADATA_FILE,
-    SCENARIO_FILE,
-    SPOOL_FILE,
-    SUMMARY_FILE,
-)
+from fedsim.engine.run.data_hash import DATA_HASH_KEY, has_unhashed_data, hash_data
 from fedsim.metrics.database_address import hide_password
 from fedsim.metrics.events import new_run_id
 from fedsim.metrics.output_paths import resolve_run_database_address
-from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums, find_damaged_files
-from fedsim.run_folder.formats.summary import write_summary
+from fedsim.run_folder.checksums import find_damaged_files
+from fedsim.run_folder.copies import copy_finished_run
+from fedsim.run_folder.discovery import is_study
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
-from fedsim.scenario import Scenario, dump, scenario_hash, to_mapping
-from fedsim.store.copying import copy_run_rows, find_folders_by_scenario_hash
+from fedsim.run_folder.reader import read_folder
+from fedsim.run_folder.state import has_lock_file, has_undelivered_events
+from fedsim.scenario import Scenario, scenario_hash
+from fedsim.store.copying import find_folders_by_scenario_hash
 from fedsim.store.database import Store
 from fedsim.study.run_execution import (
     DATABASE_FILE,
-    STUDY_METADATA_FILE,
     ExecutableRun,
     JobsByIndex,
     PlannedRun,
     compute_run_hash,
     find_finished_run,
+    identify_data,
     resolve_local_device,
     with_shared_results_database,
 )
 from fedsim.study.stored_runs import StoredRun
-from fedsim.system.files import create_folder_atomically
 
 log = logging.getLogger(__name__)
 
@@ -64,10 +57,15 @@ def copy_finished_runs(plan: Sequence[PlannedRun], jobs: JobsByIndex) -> dict[in
     }
     targets = {index: resolve_run_database_address(jobs[index].folder, s.metrics.store) for index, s in pending.items()}
     copied = {}
-    for source, index, original in _find_candidates(plan, targets, jobs):
-        if index not in copied and _is_same_run(original, plan[index]):
+    hashes: list[tuple[object, str | None]] = []
+    for index, original in _find_candidates(plan, targets, jobs):
+        if (
+            index not in copied
+            and _is_same_run(original, plan[index])
+            and _has_same_data(original, plan[index], hashes)
+        ):
             try:
-                copied[index] = _copy_run(source, original, targets[index], jobs[index].folder, pending[index])
+                copied[index] = _copy_run(original, targets[index], jobs[index].folder, pending[index])
             except (OSError, SQLAlchemyError, FedsimError) as error:
                 log.warning("%s: could not be copied, so it is trained again: %s", original, error)
                 shutil.rmtree(jobs[index].folder, ignore_errors=True)
@@ -85,7 +83,7 @@ def _writes_only_to_folder_and_database(scenario: Scenario) -> bool:
 
 def _find_candidates(
     plan: Sequence[PlannedRun], targets: Mapping[int, str], jobs: JobsByIndex
-) -> Iterator[tuple[Store, int, Path]]:
+) -> Iterator[tuple[int, Path]]:
     hashes = {index: scenario_hash(plan[index].scenario, plan[index].inputs) for index in targets}
     addresses = [*targets.values(), os.path.abspath(Path("runs", DATABASE_FILE)), os.path.abspath(DATABASE_FILE)]
     addresses += _find_tuning_databases([jobs[index] for index in targets if plan[index].trial is not None])
@@ -93,7 +91,7 @@ def _find_candidates(
         with suppress(FedsimError, SQLAlchemyError), open_database_for_reading(address) as source:
             folders = find_folders_by_scenario_hash(source)
             for index, hash in hashes.items():
-                yield from ((source, index, Path(folder)) for folder in folders.get(hash, ()))
+                yield from ((index, Path(folder)) for folder in folders.get(hash, ()))
 
 
 def _find_tuning_databases(trials: Sequence[ExecutableRun]) -> Iterator[str]:
@@ -110,8 +108,8 @@ def _find_tuning_databases(trials: Sequence[ExecutableRun]) -> Iterator[str]:
 
 def _is_same_run(folder: Path, planned: PlannedRun) -> bool:
     """Return whether a study has finished the planned run in `folder`, and the files there are intact."""
-    is_in_study = any((parent / STUDY_METADATA_FILE).exists() for parent in folder.parents[:2])
-    if not is_in_study or (folder / LOCK_FILE).exists() or (folder / SPOOL_FILE).exists():
+    is_in_study = any(is_study(parent) for parent in folder.parents[:2])
+    if not is_in_study or has_lock_file(folder) or has_undelivered_events(folder):
         return False
     try:
         stored = StoredRun(folder, RunMetadata.read(folder))
@@ -127,28 +125,26 @@ def _is_same_run(folder: Path, planned: PlannedRun) -> bool:
     return on_cpu == (resolve_local_device(planned.scenario.engine) == "cpu") and not find_damaged_files(folder)
 
 
-def _copy_run(source: Store, original: Path, address: str, folder: Path, scenario: Scenario) -> RunResult:
-    run, home = new_run_id(), os.path.abspath(folder)
-    summary = json.loads((original / SUMMARY_FILE).read_bytes())
-    old_run, text = summary["run"], dump(scenario)
-    folder.parent.mkdir(exist_ok=True)
+def _has_same_data(folder: Path, planned: PlannedRun, hashes: list[tuple[object, str | None]]) -> bool:
+    """Compare the loaded data if the input files do not cover it. `hashes` is a cache."""
+    scenario = planned.scenario
+    if not has_unhashed_data(scenario):
+        return True
+    if not (stored := read_summary(folder).get(DATA_HASH_KEY)):
+        return False
+    from fedsim.engine.experiment.build_from_scenario import convert_data_for_model
+
+    key = identify_data(scenario, planned.inputs), scenario.model
+    if all(known != key for known, _ in hashes):
+        # The run reports an error itself, and the data may exist only on a cluster.
+        with suppress(FedsimError):
+            hashes.append((key, hash_data(convert_data_for_model(scenario, scenario.load_data()))))
+    return (key, stored) in hashes
+
+
+def _copy_run(original: Path, address: str, folder: Path, scenario: Scenario) -> RunResult:
     with Store(address, busy_s=10.0) as target:
-        with create_folder_atomically(folder) as copy:
-            shutil.copytree(original, copy, dirs_exist_ok=True)
-            lines = (copy / SCENARIO_FILE).read_text("utf-8").splitlines(keepends=True)
-            (copy / SCENARIO_FILE).write_text("".join(line for line in lines if line.startswith("#")) + text, "utf-8")
-            _update_json(
-                copy / METADATA_FILE, run=run, began=[os.getcwd(), home], folder=home, scenario=to_mapping(scenario)
-            )
-            for manifest in copy.glob(f"{CHECKPOINT_FOLDER}/*/{MANIFEST_FILE}"):
-                _update_json(manifest, run=run)
-            summary |= {"run": run, "name": scenario.name, "folder": home, "copied_from": str(original)}
-            summary |= {"store": hide_password(target.url) if "://" in address else address}
-            summary = write_summary(copy / SUMMARY_FILE, summary | {CHECKSUMS_KEY: compute_file_checksums(copy)})
-        changes = {"run": run, "name": scenario.name, "folder": home, "scenario": text, "summary": json.dumps(summary)}
-        copy_run_rows(source, target, old_run, changes)
+        store = hide_password(target.url) if "://" in address else address
+        summary = copy_finished_run(original, folder, new_run_id(), scenario, store)
+        target.write(read_folder(folder).list_events())
     return RunResult(folder, summary["status"], summary, was_reused=True)
-
-
-def _update_json(path: Path, **changes: Any) -> None:
-    path.write_text(json.dumps(json.loads(path.read_bytes()) | changes, indent=1))

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.results.methods import name_run_folder
-from fedsim.analysis.results.study_plan import PLAN_FILE
 from fedsim.analysis.run_result import SUCCESS_STATUSES, RunResult
 from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFiniteError, ScenarioError
 from fedsim.core.behaviors import OLDEST_FORMAT
@@ -26,13 +25,15 @@ from fedsim.core.config.input_files import (
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.file_formats import KEY, NewerFormatError, VersionedFormat
-from fedsim.core.run_files import BRANCH_FILE, LOCK_FILE, SCENARIO_FILE, SPOOL_FILE
+from fedsim.core.run_files import BRANCH_FILE, LOCK_FILE, SPOOL_FILE
 from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
 from fedsim.engine.run.node_count import choose_node_count
 from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
+from fedsim.run_folder.discovery import PLAN_FILE, STUDY_METADATA_FILE
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, FrozenWeightsHash, RunMetadata
+from fedsim.run_folder.state import has_lock_file, has_scenario, read_ending, was_cut_off_at_start
 from fedsim.run_folder.writer import RunFolder, wait_for_folder_locks
 from fedsim.scenario import (
     AutoEngine,
@@ -77,7 +78,6 @@ log = logging.getLogger(__name__)
 DATABASE_FILE = "fedsim.db"
 STUDY_OUTPUTS = ("comparison.json", "sweep.csv", "phase.csv", DATABASE_FILE, "tuning", "card.json", "runs.jsonl")
 """The files and folders that a study writes next to its run folders."""
-STUDY_METADATA_FILE = ".study.json"
 STUDY_FORMAT = VersionedFormat("study")
 CRASH_EXIT_CODE = 1
 """The exit code of a run whose process died or that hit an internal error."""
@@ -295,7 +295,7 @@ def find_finished_run(folder: Path, planned: PlannedRun, *, or_diverged: bool = 
     if frozen is not None:
         _check_frozen_weights_unchanged(folder, frozen, planned)
     try:
-        summary = read_summary(folder)
+        summary = read_ending(folder)
     except ValueError:  # The file is not JSON, so fedsim did not write it.
         return None
     status = summary.get("status")
@@ -419,25 +419,20 @@ def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
     if path.exists() and not path.is_dir():
         raise ScenarioError(f"--out {path}: is a file, not a folder; choose another path")
     if path.is_dir():
-        if (path / SCENARIO_FILE).exists():
+        if has_scenario(path):
             raise ScenarioError(f"--out {path}: is the folder of a single run, not of a study; choose another folder")
         with suppress(*METADATA_ERRORS):  # Studies of 0.1 and 0.2 have no such file.
             STUDY_FORMAT.upgrade(json.loads((path / STUDY_METADATA_FILE).read_bytes()), path)
         # A study that is killed right at its start leaves only these.
         others = [item for item in path.iterdir() if item.name not in (LOCK_FILE, STUDY_METADATA_FILE, PLAN_FILE)]
-        if (
-            others
-            and not any((path / name).exists() for name in STUDY_OUTPUTS)
-            and not any(path.glob(f"*/{SCENARIO_FILE}"))
-        ):
+        if others and not any((path / name).exists() for name in STUDY_OUTPUTS) and not any(map(has_scenario, others)):
             raise ScenarioError(f"--out {path}: the folder is not empty and contains no runs; choose another")
     with reporting_disk_errors(path):
         path.mkdir(parents=True, exist_ok=True)
     lock = RunFolder(path)
     try:
-        wait_for_folder_locks(
-            path.glob(f"*/{LOCK_FILE}"), SHUTDOWN_TIMEOUT_S
-        )  # Workers of a killed study may still be saving.
+        # Workers of a killed study may still be saving.
+        wait_for_folder_locks(path, SHUTDOWN_TIMEOUT_S)
         clean_up_after_killed_study(path)
         atomic_write(path / STUDY_METADATA_FILE, json.dumps({KEY: STUDY_FORMAT.version}).encode())
         with keep_ray_session_open(), count_warnings():
@@ -454,6 +449,20 @@ def clean_up_after_killed_study(path: Path) -> None:
         from fedsim.store.sink import write_spool_file_to_its_database
 
         write_spool_file_to_its_database(spool)
+
+
+def identify_data(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> tuple[object, ...]:
+    """Return all that a scenario's loaded data depends on."""
+    return (
+        scenario.data,
+        scenario.loss_target_kind,
+        scenario.validation,
+        scenario.pooled,
+        scenario.evaluate.shared_test,
+        scenario.seed,
+        scenario.folder,
+        [file for file in inputs if file.key[0] == "data"],
+    )
 
 
 class SequentialScenarioRunner:
@@ -480,16 +489,7 @@ class SequentialScenarioRunner:
     def load_data(self, scenario: Scenario, inputs: Sequence[HashedInputFile]) -> ClientData:
         """Load a scenario's dataset. If the previous run used the same data, return the cached copy instead."""
         files = [file for file in inputs if file.key[0] == "data"]
-        cache_key = (
-            scenario.data,
-            scenario.loss_target_kind,
-            scenario.validation,
-            scenario.pooled,
-            scenario.evaluate.shared_test,
-            scenario.seed,
-            scenario.folder,
-            files,
-        )
+        cache_key = identify_data(scenario, inputs)
         if self._data is None or self._data[0] != cache_key:
             self._data = None  # Free the old data first.
             require_unchanged_input_files(files, since="since this run was planned")
@@ -578,7 +578,7 @@ class SequentialScenarioRunner:
             "ray": self._get_ray_session(scenario),
             "destination": final_folder,
         }
-        exists = (folder / SCENARIO_FILE).exists()
+        exists = has_scenario(folder)
         if exists and not overwrite and _saved_run_used_same_python_plugins(folder, scenario):
             try:
                 with ExitStack() as stack:
@@ -593,8 +593,7 @@ class SequentialScenarioRunner:
             except (NoCheckpointError, ScenarioError):
                 pass  # There is nothing to resume, so start from round 1.
         scenario = with_shared_results_database(scenario, folder)
-        if folder.is_dir() and not exists and [item.name for item in folder.iterdir()] == [LOCK_FILE]:
-            (folder / LOCK_FILE).unlink()  # The run was killed right after it took the lock.
+        exists |= was_cut_off_at_start(folder)
         with open_new_run(scenario, out=folder, overwrite=exists, inputs=inputs, **common) as session:
             record_in_memory_plugins(session.run_id, scenario)
             return Run.from_session(session, (yield from session.run_as_pausable_generator()))
@@ -634,7 +633,7 @@ def with_shared_results_database(scenario: Scenario, folder: Path) -> Scenario:
     parent = folder.absolute().parent
     if scenario.metrics.store is not None or (parent / DATABASE_FILE).exists():
         return scenario
-    while (parent / LOCK_FILE).exists():  # This folder is a study, which may be nested in another.
+    while has_lock_file(parent):  # This folder is a study, which may be nested in another.
         parent = parent.parent
     return replace(scenario, metrics=replace(scenario.metrics, store=str(parent / DATABASE_FILE)))
 

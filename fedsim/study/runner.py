@@ -20,6 +20,7 @@ from fedsim.study.run_execution import (
     explain_why_runs_are_repeated,
     split_finished_and_pending_runs,
 )
+from fedsim.study.stored_runs import note_replaced_runs
 from fedsim.study.workers import WorkerPool, run_study_jobs
 from fedsim.system.signals import StopSignals
 
@@ -78,6 +79,10 @@ class StudyRunner:
                     del jobs[index]
         for job in jobs.values():
             check_service_token(job.scenario.metrics.service, job.scenario.metrics.token_env)
+        folders = {index: run.folder for index, run in results.items()} | {
+            index: job.folder for index, job in jobs.items()
+        }
+        note_replaced_runs(self.folder, {folder: plan[index] for index, folder in folders.items()})
         on_start(dict(results), jobs)
         if self.progress is not None:
             self.progress.skip(sum(plan[index].scenario.rounds for index in results))

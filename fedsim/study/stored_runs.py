@@ -6,7 +6,8 @@ be computed again. This module recognizes their folders by the settings recorded
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,7 +19,9 @@ from fedsim.core.config.input_files import DOWNLOAD_PREFIX, HashedInputFile, des
 from fedsim.core.config.serialization import matches_stored_config
 from fedsim.core.run_files import METADATA_FILE
 from fedsim.engine.run.node_count import use_node_count_of_cpu
+from fedsim.run_folder.discovery import read_replaced_runs, write_replaced_runs
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
+from fedsim.run_folder.state import read_run_id
 from fedsim.scenario import STUDY_SECTIONS, Scenario, scenario_hash, slugify
 
 UNHASHED_SECTIONS = STUDY_SECTIONS | {"name", "metrics", "folder"}
@@ -110,6 +113,13 @@ class StoredRun:
             return inputs
         return (*(item for item in inputs if item not in used), *recorded)
 
+    def is_replaced_by(self, planned: PlannedRunProtocol) -> bool:
+        """Return whether a planned run in another folder is this one again, rather than one with other input files."""
+        inputs = self.metadata.inputs or ()
+        has_same_paths = {file.path for file in inputs} <= {file.path for file in planned.inputs}
+        is_same = self.metadata.scenario["name"] == planned.scenario.name and self.has_same_settings_as(planned)
+        return is_same and (has_same_paths or not describe_input_changes(inputs, planned.inputs))
+
     def can_be_reused(self, planned: PlannedRunProtocol) -> bool:
         """Return whether this stored run can replace a planned run, so that no new training is needed.
 
@@ -146,6 +156,21 @@ def list_stored_runs(parent: Path) -> list[StoredRun]:
         with suppress(*METADATA_ERRORS):
             runs.append(StoredRun(path.parent, RunMetadata.read(path.parent)))
     return runs
+
+
+def note_replaced_runs(study: Path, plan: Mapping[Path, PlannedRunProtocol]) -> None:
+    """Record the stored runs that have a planned run's name and settings, but a corrected fault or changed inputs."""
+    replaced = read_replaced_runs(study)
+    by_label = {name(run.label): run for run in plan.values() for name in (slugify, name_run_folder)}
+    for folder in study.glob("*-*"):
+        if folder in plan:
+            replaced -= {read_run_id(folder)} if replaced else set()
+        elif planned := by_label.get(re.sub(r"-[0-9a-f]{8}(-\d{1,7})?$", "", folder.name)):
+            with suppress(*METADATA_ERRORS):
+                stored = StoredRun(folder, RunMetadata.read(folder))
+                if stored.is_replaced_by(planned):
+                    replaced.add(stored.metadata.run)
+    write_replaced_runs(study, replaced)
 
 
 def sort_stored_runs_by_label_match(stored: Sequence[StoredRun], planned: PlannedRunProtocol) -> list[StoredRun]:

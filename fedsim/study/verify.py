@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import filecmp
 import re
-import shutil
 import tempfile
 import zlib
 from collections.abc import Collection, Iterator, Mapping
@@ -27,11 +26,8 @@ from fedsim.core.file_formats import NewerFormatError
 from fedsim.core.run_files import (
     CHECKPOINT_FOLDER,
     CLIENT_MODELS_FILE,
-    METADATA_FILE,
     PARAMS_FILE,
     ROUNDS_FILE,
-    SCENARIO_FILE,
-    SUMMARY_FILE,
 )
 from fedsim.core.state_serialization import OUTLINE
 from fedsim.engine.checkpoint import storage as checkpoint
@@ -44,9 +40,11 @@ from fedsim.engine.run.session import RunSession
 from fedsim.engine.run.temporary_folder import temporary_run_folder
 from fedsim.metrics.registry import get_metric_definition
 from fedsim.run_folder.checksums import are_checksums_current, find_damaged_files
+from fedsim.run_folder.copies import copy_rounds
 from fedsim.run_folder.formats.rounds import count_complete_rounds, read_rows
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.previous_run import read_previous_run
+from fedsim.run_folder.state import read_run_id, require_scenario
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import CheckpointConfig, Scenario
 from fedsim.scenario.numerical_fixes import list_corrected_counts
@@ -123,8 +121,8 @@ def verify(
     ScenarioError : the folder holds no run, its scenario was edited, or every interval is longer than `rounds`.
     """
     folder = check_path_is_valid(resolve_path(path), "the run's folder")
-    if not any((folder / name).is_file() for name in (SCENARIO_FILE, METADATA_FILE, SUMMARY_FILE)):
-        raise ScenarioError(f"{folder}: is not a run folder ({SCENARIO_FILE} is missing)")
+    if read_run_id(folder) is None:
+        require_scenario(folder)
     damage = find_damaged_files(folder)
     try:
         result = _rerun_rounds_and_compare(folder, rounds, signals)
@@ -134,7 +132,7 @@ def verify(
         if not damage or isinstance(error, NewerFormatError):
             raise
         return ReproducibilityCheckResult(None, None, (), (*damage, f"cannot be trained again: {error}"))
-    checked_files = ("files",) if are_checksums_current(folder, read_summary(folder)) else ()
+    checked_files = ("files",) if are_checksums_current(folder) else ()
     return replace(result, compared=(*checked_files, *result.compared), differences=(*damage, *result.differences))
 
 
@@ -156,8 +154,7 @@ def _rerun_rounds_and_compare(
     with temporary_run_folder("fs-verify-") as out:
         scenario = _build_verification_scenario(past.scenario, last.round, out.parent)
         out.mkdir()
-        if rows.is_file():
-            shutil.copy(rows, out / ROUNDS_FILE)  # The session truncates this file and appends to it.
+        copy_rounds(folder, out, first.round)
         run_folder = RunFolder(out)
         with loading_saved_scenario(first_format=past.first_format):
             experiment = build_experiment(scenario, None, past.inputs, branch=past.branch)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.core.behaviors import CHANGES, CURRENT, RELEASES, Behaviors
-from fedsim.run_folder.metadata import RUN_FORMAT
+from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.scenario.numerical_fixes import CORRECTED_COUNTS, IS_AFFECTED
 
 ROOT = Path(__file__).parents[2]

@@ -24,7 +24,8 @@ from fedsim.core.file_formats import NewerFormatError, VersionedFormat
 from fedsim.core.state_serialization import OUTLINE, pack_state, restore_state
 from fedsim.engine.checkpoint.storage import CHECKPOINT_FORMAT
 from fedsim.metrics.spool import UndeliveredEventFile
-from fedsim.run_folder.metadata import RUN_FORMAT, RunMetadata
+from fedsim.run_folder.formats.versions import RUN_FORMAT
+from fedsim.run_folder.metadata import RunMetadata
 
 Unpack = Callable[[str], Path]
 

@@ -246,7 +246,8 @@ def test_diverged_run_is_listed_and_others_continue(tmp_path: Path) -> None:
 
 def test_runs_missing_from_database_are_reported(tmp_path: Path) -> None:
     first = fedsim.compare(TOY, "fedavg,mifa", seeds=1, out=tmp_path / "all")
-    (tmp_path / "fedsim.db").unlink()
+    for file in (tmp_path / "fedsim.db", *tmp_path.rglob("events.jsonl")):
+        file.unlink()
     again = fedsim.compare(TOY, "fedavg,mifa", seeds=1, out=tmp_path / "all")
     assert again.table.loc["mifa", "distance"] == first.table.loc["mifa", "distance"]
     assert (first.runs_missing_from_database, [entry.label for entry in again.runs_missing_from_database]) == (

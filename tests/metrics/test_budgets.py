@@ -10,13 +10,13 @@ from fedsim.analysis.frames import open_database_for_reading
 from fedsim.analysis.report import build_report
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.run_set import RunSet
-from fedsim.analysis.results.run_sources import describe_run
 from fedsim.analysis.views.budgets import add_time_and_update_count_plots, build_budget_curves
 from fedsim.analysis.views.chart import MetricSubplot
 from fedsim.analysis.views.clients import build_staleness_panels
 from fedsim.analysis.views.comparison import build_comparison_tables
 from fedsim.analysis.views.curves import MetricCurvesFigure
 from fedsim.scenario.figure import Figure
+from fedsim.store.run_folders import describe_run
 
 
 def make_run(rounds, seconds, cohort):

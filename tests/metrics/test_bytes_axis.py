@@ -15,9 +15,9 @@ from fedsim.analysis.render.layout import draw_screen_figure
 from fedsim.analysis.results.confidence_bands import compute_confidence_band
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.run_set import RunSet
-from fedsim.analysis.results.run_sources import describe_run
 from fedsim.analysis.views.budgets import plot_against_bytes_sent
 from fedsim.analysis.views.chart import MetricSubplot
+from fedsim.store.run_folders import describe_run
 
 ROUNDS = np.array([1, 2, 3, 4])
 

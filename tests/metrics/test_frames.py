@@ -87,17 +87,9 @@ def test_only_runs_missing_from_the_store_are_read_from_folders(home: Path) -> N
 
 def test_loading_a_result_reads_no_other_run(home: Path, monkeypatch) -> None:
     # A search loads each trial by itself, so it would otherwise take quadratic time.
-    read, original = [], Store.runs
-
-    def record(*arguments):
-        rows = original(*arguments)
-        read.extend(row.run for row in rows)
-        return rows
-
-    monkeypatch.setattr(Store, "runs", record)
+    monkeypatch.delattr(Store, "runs")
     frame = load_runs([RunResult(home / "two", "completed", {"store": str(home / "fedsim.db"), "run": "b2"})])
-    assert [*frame["strategy"]] == ["mifa", "mifa"]
-    assert read == ["b2"]
+    assert [*frame["run"]] == ["b2", "b2"]
 
 
 def test_unknown_run_error_lists_existing_runs(home: Path) -> None:

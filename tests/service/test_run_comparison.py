@@ -14,9 +14,9 @@ from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.paired_statistics import paired_difference
 from fedsim.analysis.results.run_grouping import flatten_yaml
 from fedsim.analysis.results.run_set import RunSet
-from fedsim.analysis.results.run_sources import describe_run
 from fedsim.metrics import RoundDone, RunEnded
 from fedsim.store.database import Store
+from fedsim.store.run_folders import describe_run
 from tests.service.conftest import Client, complete_run, evaluated, run_started
 
 

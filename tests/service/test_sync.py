@@ -16,7 +16,7 @@ from sqlalchemy import make_url
 import fedsim
 from fedsim.cli import main
 from fedsim.metrics.service_client import ServiceClient
-from fedsim.run_folder.reader import read_run_id
+from fedsim.run_folder.state import read_run_id
 from fedsim.service import transfer
 from fedsim.service.app import create_app
 from fedsim.store import schema, tags

@@ -11,9 +11,9 @@ from matplotlib.image import imread
 
 import fedsim
 from fedsim.analysis.comparison_files import draw_tuning
-from fedsim.analysis.results.study_plan import PLAN_FILE
 from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
 from fedsim.cli import main
+from fedsim.run_folder.discovery import PLAN_FILE
 from fedsim.service.app import create_app
 from fedsim.store.database import Store
 from tests.service.conftest import Client

@@ -31,7 +31,6 @@ from fedsim.analysis.results.paired_statistics import (
     rounds_to_target,
 )
 from fedsim.analysis.results.run_set import RunSet
-from fedsim.analysis.results.run_sources import describe_run, read_scenario_text
 from fedsim.analysis.results.x_axis import MetricSeries
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import GridSearchResults, describe_preparation
@@ -39,7 +38,9 @@ from fedsim.metrics.declarations import is_shown
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, MetricDirection, Reduction
 from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_or_placeholder, higher_is_better
+from fedsim.run_folder.reader import read_scenario_text
 from fedsim.store.database import RunRow
+from fedsim.store.run_folders import describe_run
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -192,7 +193,7 @@ class ComparisonStatistics:
 
     @cached_property
     def runs_missing_from_database(self) -> list[ComparedRun]:
-        """The runs that are missing from the results database.
+        """The runs that have no event log, and are missing from the results database.
 
         Their metrics are read from rounds.csv, which lacks round 0 and the estimates of bias and variance.
         """
@@ -416,5 +417,5 @@ class ComparisonStatistics:
 def _describe_compared_run(entry: ComparedRun) -> RunRow:
     outcome = entry.outcome
     summary = {"run": f"{entry.label}, seed {entry.seed}", **outcome.summary}
-    row = describe_run(outcome.folder, summary, read_scenario_text(outcome.folder))
+    row = describe_run(outcome.folder, summary, read_scenario_text(outcome.folder)[0])
     return replace(row, seed=entry.seed, status="failed" if outcome.exit_code else "completed")

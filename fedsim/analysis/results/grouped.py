@@ -27,7 +27,7 @@ from fedsim.analysis.results.run_set import (
     pick_run_per_seed,
 )
 from fedsim.analysis.results.variance import AVERAGED, average_recent_rounds, describe_rounds, is_estimate
-from fedsim.analysis.results.vectors import read_client_scores
+from fedsim.analysis.results.vectors import read_client_scores, read_folder_client_scores
 from fedsim.analysis.results.x_axis import BUDGET_METRICS
 from fedsim.metrics.client_scores import ClientScores
 from fedsim.metrics.declarations import RANKED_ON_REQUEST, select_metrics
@@ -237,7 +237,10 @@ class Results:
         scores = {}
         for store, runs in self.runs.open_databases():
             for run in runs:
-                if store is not None and (evaluation := read_client_scores(store, run.row.run)):
+                evaluation = None if store is None else read_client_scores(store, run.row.run)
+                if store is None and (run.client_evaluation or not run.row.summary):
+                    evaluation = read_folder_client_scores(run.row)
+                if evaluation:
                     scores[run] = evaluation[1]
                     if is_global_model_untrained(run.row.summary):
                         values = {kind: value for kind, value in scores[run].values.items() if kind != "client"}

@@ -33,11 +33,11 @@ from fedsim.analysis.results.run_set import (
     list_differing_keys,
     pick_run_per_seed,
 )
-from fedsim.analysis.results.run_sources import MISSING
 from fedsim.analysis.results.variance import is_estimate
 from fedsim.core import ScenarioError
 from fedsim.metrics.client_scores import SHARED_TEST_SET
 from fedsim.metrics.declarations import read_declaration
+from fedsim.run_folder.state import MISSING
 
 Spread = Literal["sd", "ci", "none"]
 WORSE = "▽"

@@ -10,11 +10,11 @@ import numpy as np
 import numpy.typing as npt
 from sqlalchemy import BigInteger, Select, cast, func, select
 
-from fedsim.analysis.frames import find_database_with_all_metrics, open_database_for_reading, read_rounds_csv
+from fedsim.analysis.frames import read_rounds_csv
 from fedsim.analysis.run_result import RunResult
-from fedsim.core import ScenarioError
 from fedsim.store import schema
 from fedsim.store.database import Store
+from fedsim.store.run_folders import describe_run, read_records
 
 PARTICIPANTS_VECTOR = "participants"
 MAX_QUERY_BYTES = 32_000_000
@@ -163,20 +163,15 @@ def do_runs_differ_in_participants(first: RunResult, second: RunResult, *, all_r
 def _hash_participants(run: RunResult, last: int) -> str:
     """Return a hash of which clients took part in each round of a run, from round 1 to round `last`.
 
-    The result is an empty string if the results database is unavailable.
+    The result is an empty string if neither the folder nor a database says.
     """
-    blobs, digest = schema.blobs.c, sha256()
-    query = select(blobs.round, blobs.data).where(
-        blobs.run == run.summary["run"], blobs.name == PARTICIPANTS_VECTOR, blobs.round <= last
-    )
-    address = find_database_with_all_metrics(run.folder, run.summary)
-    if address is None:
-        return ""
-    try:
-        with open_database_for_reading(address) as store, store.read_connection() as connection:
-            rows = connection.execute(query.order_by(blobs.round)).cursor.fetchall()
-    except ScenarioError:
-        return ""
+    digest = sha256()
+    rows = [
+        (round, vectors[PARTICIPANTS_VECTOR].tobytes())
+        for record in read_records([describe_run(run.folder, dict(run.summary))])
+        for round, vectors in sorted(record.vectors.items())
+        if round <= last and PARTICIPANTS_VECTOR in vectors
+    ]
     for round, data in rows:
         digest.update(b"%d " % round + data)
     return digest.hexdigest() if rows else ""

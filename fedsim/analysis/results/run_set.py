@@ -10,7 +10,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import MISSING, dataclass, fields, replace
 from functools import cache, cached_property, lru_cache, reduce
 from operator import ior
@@ -19,7 +19,6 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.frames import find_database_with_all_metrics, open_database_for_reading, read_csv_curves
 from fedsim.analysis.results.earlier_doubts import infer_doubts
 from fedsim.analysis.results.methods import Preparation, assign_styles
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, MAX_CACHED_LENGTH, SECTION_PATTERN, flatten_yaml
@@ -57,6 +56,7 @@ from fedsim.scenario.paper_names import (
 from fedsim.store.database import RunRow, Store
 from fedsim.store.plans import find_plan_hashes
 from fedsim.store.queries import RunMetricKey, Series, list_metric_names, read_initial_notices, read_metric_curves
+from fedsim.store.run_folders import open_indexes, read_records
 
 METHOD = "strategy"
 NO_VALUE = "none"
@@ -324,7 +324,7 @@ def sort_naturally(value: str) -> tuple[bool, float, list[Any]]:
 class RunSet:
     """Stored runs, which can be filtered and grouped by keys.
 
-    Without a `store`, each run's metrics come from the database that its summary names, or else from its rounds.csv.
+    The metrics of a row of `store` come from there. Those of other runs come from their folders; see `open_indexes`.
     `where` keeps the runs that have one of the listed values for each key.
     """
 
@@ -487,20 +487,19 @@ class RunSet:
         return assign_styles(labels, {label: style for label, style in planned.items() if uses[style] == 1})
 
     def open_databases(self) -> Iterator[tuple[Store | None, list[RecordedRun]]]:
-        """Yield each database with its runs, and None with the runs that only have their rounds.csv."""
-        by_address: dict[str | None, list[RecordedRun]] = {}
-        for run in self.runs:
-            address = None if self.store else find_database_with_all_metrics(Path(run.row.folder), run.row.summary)
-            by_address.setdefault(address, []).append(run)
-        for address, runs in by_address.items():
-            try:
-                database = open_database_for_reading(address) if address else nullcontext(self.store)
-            except ScenarioError:
-                database = nullcontext(None)
-            with database as store:
-                stored = {row.run for row in store.runs([run.row.run for run in runs])} if store else set()
-                yield store, [run for run in runs if run.row.run in stored]
-            yield None, [run for run in runs if run.row.run not in stored and not self.store]
+        """Yield each database with its runs, and None with the runs that are read from their folders."""
+        runs = {id(run.row): run for run in self.runs}
+        for store, rows in open_indexes(self.store, [run.row for run in self.runs]):
+            yield store, [runs[id(row)] for row in rows]
+
+    @cached_property
+    def _folder_curves(self) -> dict[RunMetricKey, Series]:
+        rows = [run.row for store, runs in self.open_databases() if store is None for run in runs]
+        return {
+            (record.started.run, name): (np.array(rounds, np.int64), np.array(values))
+            for record in read_records(rows)
+            for name, (rounds, values) in record.list_curves().items()
+        }
 
     def read_curves(self, metrics: Iterable[str]) -> Mapping[RunMetricKey, Series]:
         """Return the (rounds, values) of at least these metrics, by (run id, metric).
@@ -513,9 +512,8 @@ class RunSet:
         for store, runs in self.open_databases() if new else ():
             if store is not None:
                 self._curves |= read_metric_curves(store, {(run.row.run, name): -1 for run in runs for name in new})
-                continue
-            for run in runs:
-                self._curves |= {(run.row.run, name): curve for name, curve in _read_csv(run).items() if name in new}
+            else:
+                self._curves |= {key: curve for key, curve in self._folder_curves.items() if key[1] in new}
         if SAMPLING_VARIANCE in new and is_estimate(self.define(SAMPLING_VARIANCE)):
             for key, row in {(run.row.run, SAMPLING_VARIANCE): run.row for run in self.runs}.items():
                 if row.run in self.probed:
@@ -533,8 +531,10 @@ class RunSet:
         """The metrics that at least one run has."""
         names = set(self._final_metrics)
         for store, runs in self.open_databases():
-            for run in runs:
-                names.update(_read_csv(run) if store is None else list_metric_names(store, run.row.run))
+            if store is None:
+                names.update(name for _, name in self._folder_curves)
+            else:
+                names.update(name for run in runs for name in list_metric_names(store, run.row.run))
         return sorted(names)
 
     def has_metric(self, name: str) -> bool:
@@ -644,10 +644,3 @@ def _attach_plan_entries(store: Store | None, rows: Sequence[RunRow]) -> Iterato
             places[study, hash] = {folder: (entry, count + k) for k, (folder, entry) in enumerate(plan.items())}
             count += len(plan)
         yield RecordedRun(row, *places.get((study, hash), {}).get(name, (None, 0)))
-
-
-def _read_csv(run: RecordedRun) -> dict[str, Series]:
-    try:
-        return read_csv_curves(Path(run.row.folder))
-    except (ScenarioError, ValueError):  # The run has not started, or is writing a row.
-        return {}

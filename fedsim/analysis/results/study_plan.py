@@ -13,12 +13,11 @@ from typing import Any
 
 from fedsim.analysis.results.methods import Preparation
 from fedsim.core.file_formats import KEY, VersionedFormat
-from fedsim.store import sync
+from fedsim.run_folder.discovery import PLAN_FILE, REPLACED_KEY, read_replaced_runs
 from fedsim.store.database import Store
 from fedsim.store.plans import read_plan_text
 from fedsim.system.files import atomic_write
 
-PLAN_FILE = sync.PLAN_FILE
 PLAN_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError)
 PLAN_FORMAT = VersionedFormat("study plan")
 
@@ -89,4 +88,6 @@ def write_plan(study: Path, entries: Mapping[str, PlanEntry]) -> None:
             shared = preparations.setdefault(id(entry.preparation), {"of": vars(entry.preparation), "folders": []})
             shared["folders"].append(folder)
     plan = {KEY: PLAN_FORMAT.version, "runs": runs, "preparations": [*preparations.values()]}
+    if replaced := read_replaced_runs(study):
+        plan[REPLACED_KEY] = sorted(replaced)
     atomic_write(study / PLAN_FILE, json.dumps(plan, indent=1).encode())

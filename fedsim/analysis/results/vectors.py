@@ -17,7 +17,8 @@ from fedsim.metrics.measured.gossip import GRAPH_RECEIVERS as RECEIVERS
 from fedsim.metrics.measured.gossip import GRAPH_SENDERS as SENDERS
 from fedsim.metrics.measured.gossip import MAX_DRAWN_CLIENTS
 from fedsim.store import schema
-from fedsim.store.database import Store
+from fedsim.store.database import RunRow, Store
+from fedsim.store.run_folders import read_records
 
 Edges = tuple[tuple[int, int], ...]
 SCORES = {"node_accuracy": "accuracy", "node_loss": "loss"}
@@ -77,6 +78,15 @@ def read_client_scores(store: Store, run: str) -> tuple[int, ClientScores] | Non
     last, vectors = _read_latest(store, run, CLIENTS, schema.blobs.c.name.startswith(PREFIX, autoescape=True))
     scores = ClientScores.from_named_arrays(vectors) if vectors else None
     return None if scores is None else (last, scores)
+
+
+def read_folder_client_scores(row: RunRow) -> tuple[int, ClientScores] | None:
+    """Return `read_client_scores` of a run that no database has up to date."""
+    for record in read_records([row], None):
+        for round, vectors in sorted(record.vectors.items(), reverse=True):
+            if scores := ClientScores.from_named_arrays({k: v for k, v in vectors.items() if k.startswith(PREFIX)}):
+                return round, scores
+    return None
 
 
 def _read_latest(store: Store, run: str, name: str, wanted: ColumnElement[bool]) -> tuple[int, dict[str, Any]]:

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import click
 import typer
 
 from fedsim.cli.options import RunsArgument, StoreOption
-
-if TYPE_CHECKING:
-    from fedsim.store.database import RunRow
 
 
 def delete(
@@ -29,36 +25,43 @@ def delete(
     """
     from contextlib import ExitStack
 
-    from fedsim.analysis.frames import choose_results_database, open_database_for_writing, select_runs
+    from fedsim.analysis.frames import choose_results_database, open_database_for_writing
     from fedsim.core.errors import ScenarioError
-    from fedsim.engine.run.folder import reopen_run_folder
+    from fedsim.run_folder.writer import RunFolder
+    from fedsim.store.deletion import plan_deletion, remember_deletion
     from fedsim.store.tags import delete_run_rows
 
     with open_database_for_writing(choose_results_database(runs, store)) as database:
-        # For a copied folder, the database row belongs to the original.
-        rows = select_runs(database.runs(), runs, match_moved_folders=False)
-        with_folders = [row for row in rows if _folder_still_holds_run(row)]
+        rows, paths, kept = plan_deletion(database, runs)
+        removed = paths if folders else {}
         for row in rows:
-            folder_note = f", and {row.folder}" if folders and row in with_folders else ""
-            typer.echo(f"{row.run}  {row.name}  {row.strategy}, seed {row.seed}, {row.status}{folder_note}")
-        if not yes and not _confirm_deletion(f"Permanently delete {len(rows)} run{'s' if len(rows) > 1 else ''}?"):
+            typer.echo(f"{row.run}  {row.name}  {row.strategy}, seed {row.seed}, {row.status}")
+        for path, run in removed.items():
+            typer.echo(f"{run}  the folder {path}")
+        for run, path in kept.items():
+            typer.echo(f"{run}: keeps its records, because it lives in {path}; give its id to delete them", err=True)
+        ids = {row.run for row in rows}
+        if not (count := len({*ids, *removed.values()})):
+            raise ScenarioError(f"{', '.join(runs)}: has no records of its own in {database}, so nothing was deleted")
+        if not yes and not _confirm_deletion(f"Permanently delete {count} run{'s' * (count > 1)}?"):
             raise ScenarioError("nothing was deleted; pass --yes to delete without confirmation")
         with ExitStack() as stack:
+            # Lock all folders first, so that an active run is rejected before anything is deleted.
             locked = []
-            for (
-                row
-            ) in with_folders:  # Lock all folders first, so that an active run is rejected before anything is deleted.
-                locked.append(reopen_run_folder(row.folder))
+            for real in {Path(path).resolve() for path in paths}:
+                locked.append(RunFolder(real))
                 stack.callback(locked[-1].release)
-            delete_run_rows(database, [row.run for row in rows])
+            if ids:
+                delete_run_rows(database, ids)
+            remember_deletion(database, () if folders else ids.intersection(paths.values()))
             for folder in locked if folders else ():
                 folder.clear()
-        for row in with_folders if folders else ():
+        for path in removed:
             try:
-                Path(row.folder).rmdir()
+                Path(path).rmdir()
             except OSError:
-                typer.echo(f"{row.folder}: not removed, because it contains files that the run did not write", err=True)
-    typer.echo(f"deleted: {len(rows)}")
+                typer.echo(f"{path}: not removed, because it contains files that the run did not write", err=True)
+    typer.echo(f"deleted: {count}")
 
 
 def _confirm_deletion(question: str) -> bool:
@@ -66,14 +69,4 @@ def _confirm_deletion(question: str) -> bool:
         return typer.confirm(question)
     except click.Abort:  # The input was closed or interrupted.
         typer.echo()
-        return False
-
-
-def _folder_still_holds_run(row: RunRow) -> bool:
-    """Return whether the run's folder exists and still holds this run, not one that overwrote it."""
-    from fedsim.core.run_files import METADATA_FILE
-
-    try:
-        return bool(row.folder) and json.loads((Path(row.folder) / METADATA_FILE).read_text())["run"] == row.run
-    except (OSError, ValueError, KeyError, TypeError):
         return False

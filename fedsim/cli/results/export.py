@@ -27,7 +27,7 @@ def export(
     fedsim export runs/short --out short.csv
     """
     from fedsim.analysis.client_frame import load_clients_of_runs
-    from fedsim.analysis.frames import choose_results_database, load_and_check_metrics, open_database_for_reading
+    from fedsim.analysis.frames import load_and_check_metrics, open_runs
     from fedsim.analysis.render.text import render_csv
     from fedsim.core.errors import ScenarioError
     from fedsim.system.files import atomic_write
@@ -40,8 +40,8 @@ def export(
     if clients:
         frame = load_clients_of_runs(runs, store)
     else:
-        with open_database_for_reading(choose_results_database(runs, store)) as database:
-            frame, problems = load_and_check_metrics(database, runs, metric or None)
+        with open_runs(runs, store) as (database, rows):
+            frame, problems = load_and_check_metrics(database, rows, metric or None)
         if problems:
             raise ScenarioError("\n".join(problems))
     atomic_write(out, render_csv(frame).encode() if kind == "csv" else frame.to_parquet(index=False))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -25,12 +26,14 @@ def report(
     --------
     fedsim report runs/short --out report.html
     """
-    from fedsim.analysis.frames import choose_results_database, open_database_for_reading, select_runs
+    from fedsim.analysis.frames import open_runs
     from fedsim.analysis.publish import choose_figure_format
+    from fedsim.store.run_folders import gather_runs
 
     kind = choose_figure_format(out)
-    with open_database_for_reading(choose_results_database(runs, store)) as database:
-        rows = select_runs(database.runs(), runs)
+    with open_runs(runs, store) as (source, found), gather_runs(source, found) as database:
+        stored = {row.run: row for row in database.runs([row.run for row in found])}
+        rows = [replace(stored.get(row.run, row), folder=row.folder, status=row.status) for row in found]
         database.fetch(rows, vectors=True)
         from fedsim.analysis.report import build_report
         from fedsim.system.files import atomic_write
@@ -40,7 +43,7 @@ def report(
             atomic_write(out, run_report.to_vector_figure("pdf" if kind == "pdf" else "svg"))
         else:
             atomic_write(out, run_report.to_png() if kind == "png" else run_report.to_html().encode())
-    groups = len(run_report.results.groups)
-    typer.echo(f"{out}: {len(rows)} run{'s' * (len(rows) > 1)} in {groups} group{'s' * (groups > 1)}")
-    if run_report.excluded_runs_note:
-        typer.echo(f"excluded runs: {run_report.excluded_runs_note}", err=True)
+        groups = len(run_report.results.groups)
+        typer.echo(f"{out}: {len(rows)} run{'s' * (len(rows) > 1)} in {groups} group{'s' * (groups > 1)}")
+        if run_report.excluded_runs_note:
+            typer.echo(f"excluded runs: {run_report.excluded_runs_note}", err=True)

@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,11 +15,9 @@ from fedsim.core.errors import ScenarioError
 
 if TYPE_CHECKING:
     from fedsim.metrics.service_client import ServiceClient
-    from fedsim.run_folder.reader import RunRecord
     from fedsim.store.run_folders import RunFolderReader
 
 PROGRESS_EVERY_S = 2.0
-_RUN_FILES = (".run.json", "deployment.json", "rounds.csv")
 
 
 def sync(
@@ -37,25 +34,26 @@ def sync(
     """
     from fedsim.core.config.input_files import resolve_path
     from fedsim.metrics.service_client import ServiceClient
+    from fedsim.run_folder.discovery import walk_runs
     from fedsim.store.run_folders import RunFolderReader
 
     client = ServiceClient.from_environment(service, "--service")
     total = 0
     for path in paths:
         is_folder = bool(path.strip()) and os.path.isdir(resolve_path(path))
-        if not is_folder or not (count := sum(1 for _ in _find_runs(resolve_path(path)))):
+        if not is_folder or not (count := sum(1 for _ in walk_runs(str(resolve_path(path))))):
             raise ScenarioError(f"{path}: {'holds no run' if is_folder else 'is not a folder'}; give a folder of runs")
         total += count
     counts: Counter[str] = Counter()
     with closing(client), closing(RunFolderReader()) as reader:
         _check_service(client)
         shown = -PROGRESS_EVERY_S
-        for number, folder in enumerate((run for path in paths for run in _find_runs(resolve_path(path))), 1):
+        for number, folder in enumerate((run for path in paths for run in walk_runs(str(resolve_path(path)))), 1):
             if time.monotonic() >= shown + PROGRESS_EVERY_S:
                 typer.echo(f"{number}/{total} {folder}", err=True)
                 shown = time.monotonic()
             with client.explaining_errors():
-                counts.update(_send(client, reader, folder))
+                counts.update(_send(client, reader, Path(folder)))
     others = "".join(f", {counts[outcome]} {outcome}" for outcome in ("skipped", "failed") if counts[outcome])
     typer.echo(
         f"{total} run{'s' * (total > 1)}: {counts['updated']} updated, {counts['up to date']} up to date{others}; "
@@ -80,45 +78,18 @@ def _send(client: ServiceClient, reader: RunFolderReader, folder: Path) -> dict[
     from fedsim.store.sync import sync_run
 
     try:
-        result = sync_run(client, folder, lambda folder: _read(reader, folder))
+        result = sync_run(client, folder, lambda folder: reader.read(folder, tags=True))
     except (ScenarioError, HttpStatusError) as error:
         if isinstance(error, HttpStatusError) and error.status not in (403, 409, 422):
             raise
         typer.echo(str(error) if str(error).startswith(str(folder)) else f"{folder}: {error}", err=True)
         return {"failed": 1}
+    if result.problems:
+        typer.echo(f"{folder}: {result.problems}", err=True)
     if result.is_behind:
-        typer.echo(f"{folder}: skipped, because the service has later rounds of this run", err=True)
+        typer.echo(f"{folder}: skipped, because the service has a later state of this run", err=True)
         return {"skipped": 1}
-    if result.missing:
-        typer.echo(f"{folder}: missing from the folder and its database: {'; '.join(result.missing)}", err=True)
     if result.rejected:
         typer.echo(f"{folder}: {len(result.rejected)} events were rejected; {result.rejected[0]}", err=True)
         return {"failed": 1, "rounds": result.rounds}
     return {"updated" if result.has_changed else "up to date": 1, "rounds": result.rounds}
-
-
-def _read(reader: RunFolderReader, folder: Path) -> RunRecord:
-    from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
-
-    # This rejects the folder of a newer fedsim.
-    with suppress(*METADATA_ERRORS):
-        RunMetadata.read(folder)
-    try:
-        return reader.read(folder)
-    except OSError as error:
-        raise ScenarioError(f"{error.filename}: cannot be read ({error.strerror})") from error
-
-
-def _find_runs(folder: Path, above: tuple[str, ...] = ()) -> Iterator[Path]:
-    """Yield the run folders in a tree without listing it first. Links are followed, unless they lead back up."""
-    if any(os.path.isfile(os.path.join(folder, name)) for name in _RUN_FILES):
-        yield folder
-    elif (real := os.path.realpath(folder)) not in above:
-        try:
-            entries = os.scandir(folder)
-        except OSError as error:
-            raise ScenarioError(f"{folder}: cannot be read ({error.strerror}); name the other folders") from error
-        with entries:
-            for entry in entries:
-                if not entry.name.startswith(".") and os.path.isdir(entry):
-                    yield from _find_runs(Path(entry.path), (*above, real))

@@ -22,9 +22,10 @@ def tag(
     --------
     fedsim tag runs/short best --note "as in the paper"
     """
-    from fedsim.analysis.frames import choose_results_database, open_database_for_writing, select_runs
+    from fedsim.analysis.frames import choose_results_database, open_database_for_writing
     from fedsim.core.errors import ScenarioError
     from fedsim.store import tags
+    from fedsim.store.selection import select_runs
 
     if remove and note is not None:
         raise ScenarioError("--note and --remove cannot be used together")

@@ -10,7 +10,7 @@ from pathlib import Path
 from fedsim.backends.host_checks import require_library
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
-from fedsim.core.run_files import CHECKPOINT_FOLDER, ROUNDS_FILE, SCENARIO_FILE
+from fedsim.core.run_files import CHECKPOINT_FOLDER, ROUNDS_FILE
 from fedsim.engine.branch.point import require_start
 from fedsim.engine.checkpoint.location import locate_checkpoints
 from fedsim.engine.checkpoint.storage import (
@@ -23,9 +23,11 @@ from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.run.folder import create_run_folder
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics import MetricsConfig
+from fedsim.run_folder.copies import copy_rounds
 from fedsim.run_folder.formats.rounds import count_complete_rounds
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.previous_run import PreviousRun, read_previous_run
+from fedsim.run_folder.state import require_scenario
 from fedsim.scenario import CheckpointConfig
 from fedsim.scenario.sections import Engine
 from fedsim.system.files import reporting_disk_errors
@@ -51,8 +53,7 @@ class Parent:
     @classmethod
     def read(cls, folder: Path, note: Callable[[str], None]) -> Parent:
         """Read a run folder. Raise ScenarioError or NoCheckpointError if no branch can begin from it."""
-        if not (folder / SCENARIO_FILE).is_file():
-            raise ScenarioError(f"{folder}: is not a run folder ({SCENARIO_FILE} is missing)")
+        require_scenario(folder)
         run, summary = read_previous_run(folder), read_summary(folder)
         if not run.scenario.strategy.resumable:
             text = f"the state of {run.scenario.strategy.name} cannot be saved, so {folder} cannot branch"
@@ -105,7 +106,7 @@ class Parent:
     def _replay(self, experiment: Experiment, out: Path) -> None:
         folder = create_run_folder(out, "")
         try:
-            shutil.copyfile(self.folder / ROUNDS_FILE, out / ROUNDS_FILE)
+            copy_rounds(self.folder, out, self.round)
             summary = RunSession(
                 experiment,
                 folder,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 from collections.abc import Callable, Iterator, Sequence
@@ -16,7 +15,6 @@ import numpy as np
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
-from fedsim.core.run_files import CLIENT_VALUES, METADATA_FILE, ROUNDS_FILE, SCALARS
 from fedsim.engine.branch.changes import Change, describe_history, list_changes
 from fedsim.engine.branch.parent import Parent
 from fedsim.engine.branch.point import join_cohorts, join_rates
@@ -36,13 +34,14 @@ from fedsim.metrics import new_run_id
 from fedsim.metrics.events import Event
 from fedsim.metrics.sinks.base import Sink
 from fedsim.participation.simulator import pack_cohort_bits
+from fedsim.run_folder.copies import copy_metadata, copy_rounds
 from fedsim.run_folder.formats.branch import BranchPoint
 from fedsim.run_folder.reader import RunRecord
 from fedsim.scenario import STUDY_SECTIONS, Scenario, find_warnings, override, scenario_hash, slugify
 from fedsim.scenario.raw_scenario import Overrides
 from fedsim.store.run_folders import read_run_record
 from fedsim.store.service_sink import check_service_token
-from fedsim.system.files import atomic_write, check_path_is_valid, reporting_disk_errors
+from fedsim.system.files import check_path_is_valid
 from fedsim.system.remote_checkpoint_folder import Digests, RemoteCheckpointFolder
 from fedsim.system.signals import get_stop_signals
 
@@ -82,7 +81,8 @@ def execute_branch(
         default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
         with holding_run_folder(create_run_folder(out, default, overwrite=overwrite), None) as folder:
             run = new_run_id()
-            _copy_results(parent.folder, folder.path, run)
+            copy_metadata(parent.folder, folder.path, run)
+            copy_rounds(parent.folder, folder.path, parent.round)
             point.write(folder.path)
             session = RunSession(experiment, folder, run, get_stop_signals(), is_new=False, sinks=sinks)
             session.inherited_events = _list_inherited_events(record, parent.round, run)
@@ -135,18 +135,6 @@ def _describe_branch_point(parent: Parent, before: Experiment, changes: Sequence
         rows = [pack_cohort_bits(process.cohort(round), process.num_clients) for round in rounds]
         point = replace(point, cohorts=np.stack(rows))
     return point
-
-
-def _copy_results(parent: Path, folder: Path, run: str) -> None:
-    """Copy the tables, which the session cuts at the checkpoint, and the metadata, whose first format it keeps."""
-    with reporting_disk_errors(folder):
-        for name in (ROUNDS_FILE, SCALARS, CLIENT_VALUES):
-            if (parent / name).is_file():
-                shutil.copyfile(parent / name, folder / name)
-    home = os.path.abspath(folder)
-    metadata = json.loads((parent / METADATA_FILE).read_bytes())
-    metadata |= {"run": run, "began": [os.getcwd(), home], "folder": home}
-    atomic_write(folder / METADATA_FILE, json.dumps(metadata).encode())
 
 
 def _list_inherited_events(record: RunRecord, last: int, run: str) -> Iterator[Event]:

@@ -6,9 +6,7 @@ from pathlib import Path
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
-from fedsim.core.run_files import (
-    SCENARIO_FILE,
-)
+from fedsim.run_folder.state import has_scenario, require_scenario, was_cut_off_at_start
 from fedsim.run_folder.writer import RunFolder
 from fedsim.system.files import check_path_is_valid, reporting_disk_errors
 
@@ -48,7 +46,7 @@ def check_out_folder(out: str | Path, *, overwrite: bool) -> Path:
     is_used = path.is_dir() and any(path.iterdir())
     if is_used and not overwrite:
         raise ScenarioError(f"--out {path}: the folder is not empty; choose another, or add --overwrite")
-    if is_used and not (path / SCENARIO_FILE).exists():
+    if is_used and not has_scenario(path) and not was_cut_off_at_start(path):
         raise ScenarioError(f"--out {path}: the folder contains no run, and --overwrite replaces only runs")
     return path
 
@@ -56,6 +54,5 @@ def check_out_folder(out: str | Path, *, overwrite: bool) -> Path:
 def reopen_run_folder(path: str | Path) -> RunFolder:
     """Lock the folder of an existing run and return it. Raise ScenarioError if the folder holds no run."""
     folder = check_path_is_valid(resolve_path(path), "the run's folder")
-    if not (folder / SCENARIO_FILE).is_file():
-        raise ScenarioError(f"{folder}: is not a run folder ({SCENARIO_FILE} is missing)")
+    require_scenario(folder)
     return RunFolder(folder)

@@ -14,7 +14,6 @@ from fedsim.core.run_files import (
 from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.run.frozen_weights import hash_frozen_weights
-from fedsim.engine.run.plugin_files import copy_plugin_sources
 from fedsim.engine.run.run_description import (
     build_run_started_event,
     describe_population,
@@ -27,9 +26,11 @@ from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.console import ConsoleSink
 from fedsim.run_folder.backup import RunResultsBackup, remove_results_backup
-from fedsim.run_folder.formats.event_log import EventLog
+from fedsim.run_folder.formats.event_log import EventLog, hide_log
 from fedsim.run_folder.formats.rounds import read_round_events
 from fedsim.run_folder.metadata import write_run_metadata
+from fedsim.run_folder.plugin_files import copy_plugin_sources
+from fedsim.run_folder.state import has_undelivered_events
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, dump
 from fedsim.store.missing_rounds import find_missing_rounds, format_database_gap_warning, resend_rounds_to_database
@@ -58,6 +59,7 @@ class RunOutputs:
             folder.path, scenario.metrics.store, destination and destination.absolute().parent
         )
         database = (DatabaseSink if destination is None else LocalBufferFileSink)(self.store, folder.path / SPOOL_FILE)
+        hide_log(folder.path, scenario.metrics)
         self.recorder = RunEventRecorder([database, *sinks, *scenario.metrics.open(folder.path)], EventLog(folder.path))
         self.backup: RunResultsBackup | None = None
 
@@ -66,7 +68,9 @@ class RunOutputs:
         folder = self._folder
         self.backup = folder.set_results_aside()
         text = dump(self._scenario)
-        folder.write_scenario(format_scenario_header(experiment, self._hash) + text)
+        header = format_scenario_header(experiment, self._hash)
+        if inherited is None:
+            folder.write_scenario(header + text)
         self.write_metadata(experiment)
         copy_plugin_sources(folder, self._scenario)
         if self.backup is None:
@@ -77,6 +81,9 @@ class RunOutputs:
         self.recorder.emit(self._started)
         if inherited is not None:
             self.recorder.inherit(inherited, skipped=ConsoleSink)
+            # The scenario lets a run resume, which a branch must not do without its parent's results.
+            self.recorder.flush()
+            folder.write_scenario(header + text)
 
     def write_metadata(self, experiment: Experiment) -> None:
         """Record what a resume must know, such as the kernel."""
@@ -119,7 +126,7 @@ class RunOutputs:
             self.recorder.emit(ended)
             self.recorder.close()
         # Only now is the database's content final. If the spool still exists, it holds the events that are missing.
-        if not is_indexed and not (path / SPOOL_FILE).exists():
+        if not is_indexed and not has_undelivered_events(path):
             rounds = read_round_events(self._run, path / ROUNDS_FILE)
             # Rounds that were sent again from rounds.csv still lack their vectors.
             rewrite_all = is_restored or bool(summary.get("told_again"))

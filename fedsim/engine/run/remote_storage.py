@@ -36,6 +36,7 @@ from fedsim.core.run_files import (
     SCENARIO_FILE,
 )
 from fedsim.engine.checkpoint.storage import list_checkpoints
+from fedsim.run_folder.formats.event_log import locate_file
 from fedsim.run_folder.formats.rounds import count_complete_rounds
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 from fedsim.scenario import dump, find_parent_container, load
@@ -71,8 +72,8 @@ def upload_run_files(checkpoint: RemoteCheckpointFolder, folder: Path, inputs: S
         with ZipFile(Path(name, ARCHIVE_FILE), "w", ZIP_DEFLATED, strict_timestamps=False) as archive:
             archive.writestr(INPUT_INDEX_FILE, json.dumps(index))
             for file in RUN_FILES:
-                if (folder / file).is_file():
-                    archive.write(folder / file, file)
+                if (path := locate_file(folder, file)).is_file():
+                    archive.write(path, file)
         checkpoint.upload_file(Path(name, ARCHIVE_FILE), ARCHIVE_FILE)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -16,7 +16,7 @@ from fedsim.backends.processes.fork_server_prestart import prestart_fork_server
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
-from fedsim.core.run_files import CLIENT_MODELS_FILE, LOCK_FILE, PARAMS_FILE, ROUNDS_FILE
+from fedsim.core.run_files import CLIENT_MODELS_FILE, PARAMS_FILE, ROUNDS_FILE
 from fedsim.engine.branch.point import require_start
 from fedsim.engine.checkpoint.location import check_checkpoint_path, locate_checkpoints
 from fedsim.engine.checkpoint.storage import find_newest_checkpoint, list_checkpoints
@@ -24,12 +24,11 @@ from fedsim.engine.experiment import build_experiment
 from fedsim.engine.experiment.warnings import list_stored_run_warnings, log_warnings
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.loop import noop_round_phase_callback
-from fedsim.engine.run.copies import find_original, separate_copy
+from fedsim.engine.run.copies import separate_copy
 from fedsim.engine.run.folder import create_run_folder, reopen_run_folder
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
 from fedsim.engine.run.node_count import choose_node_count
-from fedsim.engine.run.plugin_files import save_plugin_traceback
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.output_paths import locate_database_from_summary, resolve_run_database_address
@@ -37,13 +36,16 @@ from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.validity import is_global_model_untrained
 from fedsim.run_folder.backup import remove_results_backup
 from fedsim.run_folder.checksums import has_rounds_csv_changed
+from fedsim.run_folder.copies import find_original
+from fedsim.run_folder.discovery import list_runs
 from fedsim.run_folder.formats.client_values import read_client_values
 from fedsim.run_folder.formats.models import read_client_model
 from fedsim.run_folder.formats.rounds import count_complete_rounds, read_round_events
 from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.plugin_files import save_plugin_traceback
 from fedsim.run_folder.previous_run import PreviousRun, read_previous_run, reject_changed_overrides_on_resume
-from fedsim.run_folder.reader import read_run_id, read_settings
-from fedsim.run_folder.state import FINISHED_STATUSES
+from fedsim.run_folder.reader import read_settings
+from fedsim.run_folder.state import FINISHED_STATUSES, UNFINISHED, has_lock_file, read_ending, read_run_id
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, dump, scenario_hash, slugify
 from fedsim.scenario.checks.warnings import explain_equal_client_weights
@@ -133,16 +135,11 @@ class Run:
     @cached_property
     def rounds(self) -> pd.DataFrame:
         """The run's metrics, one row per round and metric, with the columns of `fedsim.load`."""
-        from fedsim.analysis.frames import load, load_record
+        from fedsim.analysis.frames import load, load_run
 
         if read_run_id(self.folder) != self.id:
             return load(self.store, runs=[self.id])
-        # The database is faster, because it need not read the clients' vectors.
-        with suppress(ScenarioError):
-            frame = load(self.store, runs=[self.id])
-            if frame["round"].nunique() == self.summary.get("rounds", 0) + 1:
-                return frame
-        return load_record(read_run_record(self.folder, vector_round=0))
+        return load_run(self.folder)
 
     @cached_property
     def clients(self) -> pd.DataFrame:
@@ -269,7 +266,7 @@ def open_run(folder: str | os.PathLike[str]) -> Run:
 
     Returns
     -------
-    Run : the stored results. A run that has no summary, because it is training or was killed, is "unfinished".
+    Run : the stored results. A run or an extension that is training, or was killed, is "unfinished".
 
     Raises
     ------
@@ -283,14 +280,14 @@ def open_run(folder: str | os.PathLike[str]) -> Run:
     """
     path = check_path_is_valid(resolve_path(folder), "the run's folder").absolute()
     if (run := read_run_id(path)) is None:
-        inner = min(path.glob(f"*/{ROUNDS_FILE}"), default=None)
-        raise ScenarioError(f"{path}: is not a run folder" + (f"; open one such as {inner.parent}" if inner else ""))
-    summary = read_summary(path)
+        inner = min(list_runs(path), default=None)
+        raise ScenarioError(f"{path}: is not a run folder" + (f"; open one such as {inner}" if inner else ""))
+    summary = read_ending(path)
     if not summary:
         record = read_run_record(path, vector_round=0)
         summary = {name: getattr(record.started, name) for name in ("run", "name", "strategy", "seed", "folder")}
-        summary |= {"clients": record.started.num_clients, "rounds": max(record.values, default=0)}
-        summary |= {"status": "unfinished", "final": {}}
+        summary |= {"clients": record.started.num_clients, "rounds": record.last_round}
+        summary |= {"status": UNFINISHED, "final": {}}
     configured = (read_settings(path).get("metrics") or {}).get("store")
     store = locate_database_from_summary(path, summary) or resolve_run_database_address(path, configured)
     return Run(run, path, store, summary)
@@ -452,7 +449,7 @@ def open_existing_run(
     If the run is already finished, yield its result instead. For the parameters and errors, see `resume`.
     """
     # Check this first, because locking creates the file.
-    was_killed = os.path.exists(resolve_path(path) / LOCK_FILE)  # If so, the summary may be that of a previous result.
+    was_killed = has_lock_file(resolve_path(path))  # If so, the summary may be that of a previous result.
     with holding_run_folder(reopen_run_folder(path), options.get("destination")) as folder:
         remove_temporary_files(folder.path)  # With the lock held, no other process is writing them.
         previous = read_previous_run(folder.path)

@@ -13,6 +13,7 @@ from fedsim.core.run_files import (
 )
 from fedsim.engine.experiment.sampling_variance import summarize_sampling_variance
 from fedsim.engine.round.plugin_metrics import REPLACED
+from fedsim.engine.run.data_hash import DATA_HASH_KEY, has_unhashed_data, hash_data
 from fedsim.engine.run.doubts import summarize_bias
 from fedsim.engine.run.run_description import (
     find_software_versions,
@@ -23,6 +24,7 @@ from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import list_custom_directions
 from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.summary import peak_rss_bytes
+from fedsim.run_folder.state import FINISHED_STATUSES
 from fedsim.scenario.paper_names import find_method_parts
 from fedsim.scenario.plugins import (
     list_plugins_without_source_file,
@@ -47,6 +49,8 @@ def build_summary(session: RunSession, status: str, error: str | None) -> dict[s
     machine = {**reproducible_numerics.set_reproducible_numerics(), "device": session.device}
     has_built_in = loop is not None and SAMPLING_VARIANCE not in loop.latest_results.get(REPLACED, ())
     better = list_custom_directions(loop.latest_results["final"] if loop else ())
+    # An earlier session may have had other data.
+    is_data_hashed = session.is_new and status in FINISHED_STATUSES and has_unhashed_data(scenario)
     return {
         "status": status,
         "reason": (loop.stop_reason if loop else None) or error,
@@ -67,6 +71,7 @@ def build_summary(session: RunSession, status: str, error: str | None) -> dict[s
         **({"frozen_sha256": frozen} if (frozen := experiment.trainer.frozen_sha256) else {}),
         "inputs": [_describe_input(file) for file in experiment.inputs],
         **({"unhashed": list(unhashed)} if (unhashed := list_plugins_without_source_file(scenario)) else {}),
+        **({DATA_HASH_KEY: hash_data(experiment.data)} if is_data_hashed else {}),
         "schedule_hash": loop.schedule_hash.hexdigest() if loop else None,
         "params_sha256": hash_params(session.results[1]) if session.results else None,
         **({"personal_tensors": list(personal_names)} if personal_names else {}),

@@ -12,18 +12,22 @@ import io
 import json
 import logging
 import os
+import re
 import threading
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy.typing as npt
 
-from fedsim.core.run_files import EVENT_LOG
+from fedsim.core.run_files import EVENT_LOG, HIDDEN_EVENT_LOG
+from fedsim.metrics.config import MetricsConfig, SinkConfig
 from fedsim.metrics.event_json import array_from_bytes, array_to_bytes, event_from_dict, event_to_json
 from fedsim.metrics.events import Evaluated, Event, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.spool import trim_unfinished_line
+from fedsim.system.files import reporting_disk_errors
 
 log = logging.getLogger(__name__)
 
@@ -31,13 +35,44 @@ LARGE_ARRAY_BYTES = 4096
 UNCOMPRESSED_BYTES = 2**22
 """Writing this much takes less time than importing pyarrow, so compression begins only afterward."""
 _ENCODER = json.JSONEncoder(allow_nan=False, check_circular=False, separators=(",", ":"))
+_OWN_LINE = re.compile(rb'^{"event":"\w+","run":"', re.MULTILINE)
+
+
+def locate_file(folder: Path, name: str) -> Path:
+    """Return the path of a run's file. The log has its hidden name if a user's file has, or may take, the usual one."""
+    if name != EVENT_LOG:
+        return folder / name
+    is_hidden = (folder / HIDDEN_EVENT_LOG).exists()
+    with suppress(OSError), open(folder / name, "rb") as file:
+        is_hidden |= not _OWN_LINE.search(file.read(2**16))
+    return folder / (HIDDEN_EVENT_LOG if is_hidden else name)
+
+
+def hide_log(folder: Path, metrics: MetricsConfig) -> None:
+    """Free the log's usual name if the run has a custom sink. Call this before the sinks are opened."""
+    if any(isinstance(sink, SinkConfig) for sink in metrics.sinks):
+        with reporting_disk_errors(folder):
+            try:
+                locate_file(folder, EVENT_LOG).rename(folder / HIDDEN_EVENT_LOG)
+            except FileNotFoundError:
+                (folder / HIDDEN_EVENT_LOG).touch()
+
+
+def reveal_log(folder: Path) -> None:
+    """Give the log its usual name, if no sink has taken it."""
+    hidden = folder / HIDDEN_EVENT_LOG
+    with suppress(OSError):
+        if not hidden.stat().st_size:
+            hidden.unlink()
+        elif not os.path.lexists(folder / EVENT_LOG):
+            hidden.rename(folder / EVENT_LOG)
 
 
 class EventLog:
     """Appends to a run folder's log from `RunStarted` on, so that a resume that is rejected changes no file."""
 
     def __init__(self, folder: Path) -> None:
-        self._path = folder / EVENT_LOG
+        self._path = locate_file(folder, EVENT_LOG)
         self._file: io.FileIO | None = None
         self._unwritten = b""
         self._array_bytes = 0

@@ -13,10 +13,12 @@ import os
 from collections.abc import Iterable, Mapping, Sequence, Set
 from functools import cache
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from fedsim.core.errors import DiskError
+from fedsim.core.errors import DiskError, ScenarioError
 from fedsim.core.run_files import (
     CLIENT_VALUES,
+    ROUNDS_FILE,
     SCALARS,
 )
 from fedsim.metrics.events import RoundDone
@@ -24,6 +26,9 @@ from fedsim.metrics.registry import get_metric_or_placeholder
 from fedsim.run_folder.formats.client_values import ClientValuesWriter
 from fedsim.run_folder.formats.scalars import ClientScalarsCsvWriter
 from fedsim.system.files import atomic_write, build_write_error, reporting_disk_errors
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 
 @cache
@@ -256,4 +261,22 @@ def read_round_events(run: str, path: Path) -> list[RoundDone]:
     return [
         RoundDone(run=run, round=int(row["round"]), values={name: float(row[name]) for name in names if row[name]})
         for row in rows
+        if row.get("round", "").isdecimal()
     ]
+
+
+def read_rounds_csv(folder: str | Path) -> pd.DataFrame:
+    """Return rounds.csv of a run folder: one row per round, one column per metric, NaN where nothing was measured."""
+    import pandas as pd
+
+    path = Path(folder) / ROUNDS_FILE
+    if not path.is_file():
+        raise ScenarioError(f"{path}: the file does not exist; check that {folder} is a run folder")
+    with open(path, newline="", encoding="utf-8") as file:
+        header, *rows = csv.reader(file)
+    # Python's float() is exact, while the default parser of pandas 2 may get the last bit wrong.
+    columns = zip(*rows, strict=True) if rows else ([] for _ in header)
+    frame = pd.DataFrame(
+        {name: [float(cell or "nan") for cell in column] for name, column in zip(header, columns, strict=True)}
+    )
+    return frame.astype({"round": "int64"})

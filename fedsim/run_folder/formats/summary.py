@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.core.errors import ScenarioError
+from fedsim.core.run_files import SUMMARY_FILE
 from fedsim.metrics.event_json import to_json_types
 from fedsim.metrics.events import STATUSES
 from fedsim.metrics.peak_rss import peak_rss_bytes
@@ -86,11 +87,12 @@ def read_summary(folder: str | Path) -> dict[str, Any]:
 
         read_summary("runs/demo")["final"]["test_accuracy"]
     """
-    path = Path(folder) / "summary.json"
+    path = os.path.join(folder, SUMMARY_FILE)
     if not os.path.lexists(path):
         return {}
     try:
-        content = json.loads(path.read_text(encoding="utf-8"))
+        with open(path, "rb", buffering=0) as file:
+            content = json.loads(file.read().decode())
     except (OSError, ValueError, RecursionError) as error:
         raise _build_damaged_file_error(path, f"cannot be read ({error})") from error
     if not isinstance(content, dict):
@@ -135,7 +137,7 @@ def _encode_with_checksum(summary: dict[str, Any]) -> bytes:
     return (json.dumps({**rest, CHECKSUM_KEY: checksum}, indent=2) + "\n").encode()
 
 
-def _build_damaged_file_error(path: Path, problem: str) -> ScenarioError:
+def _build_damaged_file_error(path: str, problem: str) -> ScenarioError:
     advice = "remove it and run `fedsim resume` to continue from the last checkpoint"
     return ScenarioError(" ".join(f"{path}: {problem}; the file is damaged: {advice}".split()))
 

@@ -11,7 +11,6 @@ import json
 import logging
 import os
 import re
-import shutil
 import tempfile
 from collections import deque
 from collections.abc import Iterable, Mapping
@@ -27,6 +26,7 @@ from fedsim.core.run_files import (
     CHECKPOINT_FOLDER,
     CODE_FOLDER,
     ERROR_LOG,
+    HIDDEN_EVENT_LOG,
     LOCK_FILE,
     METADATA_FILE,
     RUN_OUTPUT_NAMES,
@@ -35,7 +35,7 @@ from fedsim.core.run_files import (
     SUMMARY_FILE,
 )
 from fedsim.engine.checkpoint.location import locate_checkpoints
-from fedsim.engine.run.copies import find_original, separate_copy
+from fedsim.engine.run.copies import separate_copy
 from fedsim.metrics.config import MetricsConfig, SinkConfig
 from fedsim.metrics.event_json import event_from_json
 from fedsim.metrics.events import Event, RunEnded, RunStarted, new_run_id
@@ -45,8 +45,11 @@ from fedsim.metrics.recorder import RemoteEventRecorder
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.spool import HEADER_START
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
+from fedsim.run_folder.copies import find_original
+from fedsim.run_folder.formats.event_log import hide_log, locate_file
 from fedsim.run_folder.formats.summary import write_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
+from fedsim.run_folder.state import has_scenario
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import RayEngine, Scenario, dump, to_mapping
 from fedsim.scenario.plugins import collect_plugin_sources, record_in_memory_plugins, run_used_same_plugin_objects
@@ -61,7 +64,7 @@ log = logging.getLogger(__name__)
 
 DRIVER_SECTIONS = ("engine", "metrics", "checkpoint", "folder")
 """The sections in which the worker's scenario differs. The scenario hash is the same."""
-DRIVER_OUTPUTS = (LOCK_FILE, MEMORY_FOLDER, "spool", "tensorboard", "wandb")
+DRIVER_OUTPUTS = (LOCK_FILE, HIDDEN_EVENT_LOG, MEMORY_FOLDER, "spool", "tensorboard", "wandb")
 """The beginnings of the names in a run folder that stay on the driver."""
 MAX_CLOSING_RUNS = 8
 """The sinks of this many runs may be finishing at a time. A tracker takes seconds for each run."""
@@ -182,7 +185,7 @@ class ReturnedRun:
 
     def _read_stored_id(self) -> str | None:
         with suppress(*METADATA_ERRORS):
-            if (self._folder / SCENARIO_FILE).is_file():
+            if has_scenario(self._folder):
                 return RunMetadata.read(self._folder).run
         return None
 
@@ -190,7 +193,7 @@ class ReturnedRun:
         top, _, rest = name.partition("/")
         if top == CHECKPOINT_FOLDER and isinstance(base := locate_checkpoints(self._scenario, self._folder, run), Path):
             return base / rest
-        return self._folder / name
+        return locate_file(self._folder, name)
 
     def _list_files(self, run: str) -> dict[str, Path]:
         """Return the stored files that a worker has written, by their names in its folder."""
@@ -208,9 +211,8 @@ class ReturnedRun:
         self._lock = RunFolder(self._folder)
         (self._folder / SUMMARY_FILE).unlink(missing_ok=True)
         if run != self._read_stored_id():
-            for path in (self._folder / name for name in RUN_OUTPUT_NAMES if name != LOCK_FILE):
-                shutil.rmtree(path, ignore_errors=True)
-                path.unlink(missing_ok=True)
+            self._lock.clear()
+        hide_log(self._folder, self._scenario.metrics)
         record_in_memory_plugins(run, self._scenario)
         self.job = replace(self.job, overwrite=False)
 

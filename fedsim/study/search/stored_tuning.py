@@ -16,8 +16,8 @@ from pathlib import Path
 from fedsim.analysis.cards.records import read_records
 from fedsim.analysis.tuning import TUNING_FILE
 from fedsim.core.file_formats import KEY, VersionedFormat
+from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.run_folder.metadata import METADATA_ERRORS
-from fedsim.study.search.tuning import TUNING_FOLDER
 from fedsim.study.search.tuning_options import HyperparameterTuningOptions
 from fedsim.study.stored_runs import list_stored_runs
 from fedsim.system.files import atomic_write

@@ -30,8 +30,6 @@ from fedsim.study.search.optimized_metric import remove_early_stopping_target
 from fedsim.study.search.pattern import Axis, Point, Scores, Space
 from fedsim.study.search.tuning_options import RATES, CandidateValues, HyperparameterTuningOptions
 
-TUNING_FOLDER = "tuning"
-"""The subfolder of a comparison that holds the tuning runs and their database."""
 DEFAULT_VALIDATION = 0.2
 """The fraction of training examples to hold out if the scenario sets no `validation:`."""
 TUNING_SEED_OFFSET = 100_000
