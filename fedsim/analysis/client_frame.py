@@ -90,7 +90,11 @@ def _build_frame(folder: Path, record: RunRecord) -> pd.DataFrame:
         log.warning("%s: neither the folder nor its database says who took part in each round", folder)
     evaluated = _find_last_evaluation(record)
     columns |= _read_evaluation(record.vectors.get(evaluated, {}), count, summary)
-    columns |= read_population(folder, count)
+    population = read_population(folder, count)
+    # Under a trace, the evaluation ranks the clients by their time online, which is no probability.
+    if "availability" in population:
+        columns.pop("probability", None)
+    columns |= population
     if (summary.get("judged") or {}).get("on") == ON_TRAINING_EXAMPLES:
         log.warning("%s: the clients were scored on their training examples, so their scores are too good", folder)
     frame = pd.DataFrame({name: columns[name] for name in (*FIRST_COLUMNS, *columns) if name in columns})

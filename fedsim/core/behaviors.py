@@ -212,6 +212,9 @@ class Behaviors:
     counts_local_work: bool = since(
         "0.8", "`objective_tv`, `group_weight` and the effective weights count the local steps of each update."
     )
+    ranks_by_time_online: bool = since(
+        "0.9", "Under a trace, the clients' shares of time online define the tenths by which metrics are reported."
+    )
 
     # Privacy
     restricts_amplification: bool = corrected_in(

@@ -102,6 +102,19 @@ def _unequal_conditions(results: Results, label: str, metric: str) -> Iterator[s
             yield f"not compared under equal conditions ({run.entry.conditions})"
 
 
+def _same_days(results: Results, label: str, metric: str) -> Iterator[str]:
+    runs = results.drawn[label].values()
+    if metric != GENERAL or len(runs) < 2:
+        return
+    settings = next(iter(runs)).settings
+    traces = (key.removesuffix("kind") for key, value in settings.items() if key.endswith(".kind") and value == "trace")
+    if any(settings.get(f"{trace}offset_s") != "random" for trace in traces):
+        yield (
+            "all seeds replay the same days of the trace, so the intervals leave out how much other days differ; "
+            "`offset_s: random` varies them"
+        )
+
+
 def _limits_of_tuning(results: Results, label: str, metric: str) -> Iterator[str]:
     if metric == GENERAL and (preparation := results.methods[label].preparation):
         yield from (text.removesuffix(".") for text in preparation.caveats)
@@ -179,6 +192,7 @@ def _zero_spectral_gap(results: Results, label: str, metric: str) -> Iterator[st
 
 CAVEATS = (
     _unequal_conditions,
+    _same_days,
     _collapsed_seeds,
     _own_models,
     _unevaluated_clients,

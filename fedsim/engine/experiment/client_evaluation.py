@@ -239,13 +239,15 @@ def evaluate_models(
 def create_client_evaluation(
     scenario: Scenario,
     data: ClientData,
-    population: Population,
+    rates: Vector | None,
     task: LearningTask | None,
     evaluator: Evaluator,
     segments: ParameterRoles,
     membership: Membership | None = None,
 ) -> ClientEvaluation | None:
     """Set up the per-client evaluation that `evaluate.clients` requests. Return None if the key is not set.
+
+    `rates` sort the clients into deciles.
 
     Raises
     ------
@@ -264,7 +266,7 @@ def create_client_evaluation(
     test_data = select_client_test_data(data)
     counts = data.num_examples if test_data is None else test_data.num_examples
     chosen = sample_evaluation_clients(counts, requested if isinstance(requested, int) else None, scenario.seed)
-    probabilities = None if population.probabilities is None else population.probabilities[chosen]
+    probabilities = None if rates is None else rates[chosen]
     held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.seed)[chosen]
     if probabilities is not None and ((~held_out).sum() < DECILES or not np.ptp(probabilities[~held_out])):
         probabilities = None

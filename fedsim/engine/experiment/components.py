@@ -71,6 +71,7 @@ from fedsim.participation.message_account import MessageAccount
 from fedsim.participation.named_groups import apply_group_lengths
 from fedsim.participation.partial_work import PartialWork
 from fedsim.participation.simulator import ParticipationSimulator
+from fedsim.participation.traces.nesting import choose_ranking, list_dropout_traces
 from fedsim.pipeline.hook_list import HookList
 from fedsim.privacy.ledger import Ledger
 from fedsim.run_folder.formats.branch import BranchPoint
@@ -544,8 +545,9 @@ class Experiment:
         """The object that evaluates models on each client's own data, or None if the scenario does not request this."""
         if self.scenario.evaluate.clients is None:
             return None
+        rates = choose_ranking(self.process, self.population.probabilities, self.behaviors)
         return create_client_evaluation(
-            self.scenario, self.data, self.population, self.task, self.evaluator, self.trainer.segments, self.membership
+            self.scenario, self.data, rates, self.task, self.evaluator, self.trainer.segments, self.membership
         )
 
     def create_bias_variance_probe(self) -> BiasVarianceProbe | None:
@@ -585,6 +587,7 @@ class Experiment:
             "controls": scenario.memory.audit is not None and self._has_control_variates(),
             "estimates": WEIGHT in diagnostics.vectors and self.population.probabilities is not None,
             "clock": self.clock is not None,
+            "dropouts": bool(list_dropout_traces(self.process)),
             "lora": self.lora_adapters is not None and bool(self.lora_adapters.layer_names),
             "selection": self.availability is not None,
             "sampling": self.gossip_settings is None and self.behaviors.reports_sampling_variance,

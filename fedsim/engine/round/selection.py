@@ -28,6 +28,7 @@ from fedsim.participation.selector import (
     run_observe,
     run_select,
 )
+from fedsim.participation.traces.nesting import choose_ranking, find_dropouts, list_dropout_traces
 from fedsim.pipeline.reports import read_reports
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.server.client_queries import RunningClients
@@ -58,6 +59,9 @@ class RunSelection(RoundFeature):
         self._selector = get_adaptive_selector(self.experiment.scenario.participation)
         self._places = np.zeros(self.experiment.population.num_clients, np.int64)
         self._log = np.zeros(0, np.int64)
+        self._rates = None
+        if (availability := self.experiment.availability) is not None:
+            self._rates = choose_ranking(availability, availability.probabilities, self.experiment.behaviors)
 
     def _find_holder(self, state: RunState[Any]) -> Any:
         """Return the object with the field `selection`. The checkpoints of a server keep it in the progress."""
@@ -110,15 +114,16 @@ class RunSelection(RoundFeature):
         return selector.size if devices is None else devices.count_invited_clients(selector.size)
 
     def _keep_clients_in_time(self, round: int, clients: Ids) -> Ids:
-        """Drop those that would have missed the deadline, since a rule counts a skipped client toward its p_i."""
+        """Drop those that would have been late or left, since a rule counts a skipped client toward its p_i."""
         clock = self.environment.clock
-        if clock is None or clock.deadline_s is None:
-            return clients
+        traces = list_dropout_traces(self.experiment.process)
+        if clock is None:
+            return clients[~find_dropouts(traces, round, clients, None)]
         sizes = self.environment.account.predict_bytes(round, clients)
         seconds = clock.compute_completion_seconds(
             round, clients, self.environment.count_gradients(round, clients), *sizes
         )
-        return clients[seconds <= clock.deadline_s]
+        return clients[(seconds <= (clock.deadline_s or np.inf)) & ~find_dropouts(traces, round, clients, seconds)]
 
     def after_step(self, record: RoundRecord) -> None:
         attendance, outcome = record.attendance, record.outcome
@@ -156,7 +161,7 @@ class RunSelection(RoundFeature):
         clients = population.training_clients
         if population.attackers is not None:
             clients = np.setdiff1d(clients, population.attackers.always_present)
-        probabilities = None if availability.probabilities is None else availability.probabilities[clients]
+        probabilities = None if self._rates is None else self._rates[clients]
         tenths = by_tenth("places", self._places[clients] / self._places.sum(), probabilities, np.sum)
         return {"never_selected": float((self._places[clients] == 0).sum()), **tenths}
 
