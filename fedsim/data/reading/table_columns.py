@@ -236,7 +236,7 @@ class TableParser:
         options = self.time or TimeOptions()
         time_indices = [find_column(main, name, "time") for name in options.columns]
         recording_index = None if options.recording is None else find_column(main, options.recording, "recording")
-        order = self.time and self._order_rows(options, time_indices, recording_index, client)
+        order = None if self.time is None else self._order_rows(options, time_indices, recording_index, client)
         if order is not None and options.repeated == "mean":
             self._average = order.average
             labels = [_average_label(label, order) for label in labels]
