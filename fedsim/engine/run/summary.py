@@ -11,6 +11,7 @@ from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.run_files import (
     ROUNDS_FILE,
 )
+from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.engine.experiment.sampling_variance import summarize_sampling_variance
 from fedsim.engine.round.plugin_metrics import REPLACED
 from fedsim.engine.run.data_hash import DATA_HASH_KEY, has_unhashed_data, hash_data
@@ -20,6 +21,7 @@ from fedsim.engine.run.run_description import (
     summarize_timing,
 )
 from fedsim.metrics.declarations import record_declarations
+from fedsim.metrics.forecast_summary import FORECAST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import list_custom_directions
 from fedsim.run_folder.formats.models import hash_params
@@ -51,6 +53,7 @@ def build_summary(session: RunSession, status: str, error: str | None) -> dict[s
     better = list_custom_directions(loop.latest_results["final"] if loop else ())
     # An earlier session may have had other data.
     is_data_hashed = session.is_new and status in FINISHED_STATUSES and has_unhashed_data(scenario)
+    forecast = experiment.data.describe_forecast() if isinstance(experiment.data, EncodedTable) else None
     return {
         "status": status,
         "reason": (loop.stop_reason if loop else None) or error,
@@ -76,6 +79,7 @@ def build_summary(session: RunSession, status: str, error: str | None) -> dict[s
         "params_sha256": hash_params(session.results[1]) if session.results else None,
         **({"personal_tensors": list(personal_names)} if personal_names else {}),
         "final": loop.latest_results["final"] if loop else {},
+        **({FORECAST: forecast} if forecast else {}),
         **({"better": better} if better else {}),
         **record_declarations(),
         **({"global_model": "incomplete"} if experiment.is_global_model_untrained else {}),
