@@ -16,6 +16,7 @@ from fedsim.analysis.views.chart import name_methods
 from fedsim.analysis.views.comparison import plot_metric
 from fedsim.analysis.views.table import Table
 from fedsim.metrics.declarations import read_declaration, select_metrics
+from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
 from fedsim.metrics.registry import MAIN_METRICS, format_unit, get_display_name
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
 from fedsim.store.run_folders import describe_run
@@ -47,4 +48,6 @@ def render_run_html(run: str, folder: str, summary: Mapping[str, Any]) -> str:
         if name != "round":
             text = f"{float(value):.5g} {format_unit(name)}".rstrip() if is_measured(name, summary) else NOT_MEASURED
             rows.append((get_display_name(name, read_declaration(name, [summary])), text))
+    if baseline := describe_naive_forecast(summary.get(FORECAST)):
+        rows.append(("baseline", baseline))
     return render_html(Table(str(summary.get("name", "")), ("", ""), tuple(rows)))

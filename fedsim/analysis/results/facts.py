@@ -26,6 +26,7 @@ from fedsim.analysis.results.x_axis import locate_rounds
 from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.metrics.doubts import get_subject
+from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION, OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import MAIN_METRICS, get_metric_or_placeholder
@@ -94,6 +95,12 @@ def _unevaluated_clients(results: Results, label: str, metric: str) -> Iterator[
     for run in results.counted[label].values() if re.fullmatch("personal_.*_mean", metric) else ():
         if not run.client_evaluation and not results.read_curve(run, metric):
             yield "no client was evaluated; for a personal score, set `evaluate.clients: all` in the scenario"
+
+
+def _naive_forecast(results: Results, label: str, metric: str) -> Iterator[str]:
+    for run in results.drawn[label].values() if metric == GENERAL else ():
+        if text := describe_naive_forecast(run.get_summary_section(FORECAST)):
+            yield text
 
 
 def _unequal_conditions(results: Results, label: str, metric: str) -> Iterator[str]:
@@ -191,6 +198,7 @@ def _zero_spectral_gap(results: Results, label: str, metric: str) -> Iterator[st
 
 
 CAVEATS = (
+    _naive_forecast,
     _unequal_conditions,
     _same_days,
     _collapsed_seeds,

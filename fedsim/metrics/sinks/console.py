@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.metrics.declarations import is_shown, select_metrics
 from fedsim.metrics.doubts import NOTICE_KINDS
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
+from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import METRICS, get_display_name, get_metric_or_placeholder
 from fedsim.metrics.sampling_summary import get_section
@@ -237,6 +238,8 @@ def format_run_result(
     evaluated = end.summary.get("final", {}).get("round")
     if table and evaluated is not None and evaluated < end.summary.get("rounds", 0):
         table = {"last evaluation": f"round {evaluated}"} | table
+    if baseline := describe_naive_forecast(end.summary.get(FORECAST)):
+        table["baseline"] = baseline
     if privacy := end.summary.get("privacy"):
         table |= describe_guarantee(privacy)
         if "dp_epsilon_by_tenth.1" not in final:
