@@ -59,11 +59,11 @@ class TrainingImageAugmenter:
             flat = AUGMENTATIONS[name](flat, self._draw(name, clients, first_step, positions), black)
         return flat.view(x.shape)
 
-    def list_moves(self, client: int, positions: Integers) -> Integers:
-        """Return what `apply` does to a client's images (steps, batch): down, right and mirrors for each name."""
+    def list_moves(self, clients: Ids, positions: Integers) -> Integers:
+        """Return what `apply` does to the images (clients, steps, batch): down, right and mirrors for each name."""
         moves = np.zeros((positions.size, len(self.names), 3), np.int64)
         for index, name in enumerate(self.names):
-            draws = self._draw(name, np.array([client]), 0, positions[None])
+            draws = self._draw(name, clients, 0, positions)
             if name == "flip":
                 moves[:, index, 2] = draws[0] < 0.5
             else:

@@ -281,6 +281,15 @@ def iterate_client_batches(
             yield x[0] if is_fresh else x[0, rows].clone(), y[0, rows].clone()
 
 
+def load_all_steps(
+    source: ExampleSource, clients: Ids, batches: Batches, rows: slice, augment: TrainingImageAugmenter | None
+) -> tuple[Tensor, Tensor]:
+    """Return the padded batches (clients, steps * batch, ...) of the clients in some rows of `batches`."""
+    block = _MinibatchBlock(clients, rows, slice(0, batches.positions.shape[1]))
+    (examples,) = _load_minibatch_blocks(source, [block], batches, augment)
+    return examples
+
+
 def load_client_examples(
     source: ExampleSource,
     client: int,

@@ -8,6 +8,8 @@ joined, and under plain SGD their learning rates may differ. The `stack` kernel 
 `joining_check` finds the shapes whose products or sums round differently for another number of clients. Lanes with such
 a shape are not joined.
 
+With the native kernel, a client's result does not depend on its lane, and the lanes of one run are joined.
+
 On a CPU, the results are therefore bitwise identical. On a GPU they can differ in rounding, because cuBLAS chooses its
 algorithm by the number of matrices in a batch. GPU lanes are joined only with `engine.deterministic: false`.
 """
@@ -35,10 +37,12 @@ from fedsim.clients.kernels.data_loading import as_readonly_tensor, may_apply_ra
 from fedsim.clients.kernels.lanes.joining_check import is_joining_exact
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
 from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper, build_joined_stepper, detect_simd_width
+from fedsim.clients.kernels.native.kernel import NativeKernel
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.core import Layout
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
+from fedsim.models.modules.random_generators import CPU
 from fedsim.privacy.clipping import clip_update_norms
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
@@ -236,9 +240,12 @@ class LazyLaneTrainingResults:
     def _find_lanes_to_train_together(self, first: int) -> list[int]:
         """Return the indices of the next groups of clients (lanes) that can train in one batch, starting at `first`."""
         lane = self._lanes[first]
+        is_native = isinstance(lane.kernel, NativeKernel)
         size, rows, numbers = len(lane.params), 0, []
         joinable = lane.kernel
-        max_clients = MAX_PENDING_UPDATE_BYTES // (4 * size) if _get_lane_device(lane).type == "cpu" else lane.capacity
+        max_clients = lane.capacity
+        if not is_native and _get_lane_device(lane).type == "cpu":
+            max_clients = MAX_PENDING_UPDATE_BYTES // (4 * size)
         for number in range(first, len(self._lanes)):
             lane = self._lanes[number]
             rows += len(lane.clients)
@@ -247,7 +254,7 @@ class LazyLaneTrainingResults:
                 len(lane.params) != size
                 or rows > max_clients
                 or lane.has_max_clients
-                or not (lane.kernel is joinable or can_join_lanes(lane.kernel))
+                or not (lane.kernel is joinable or (not is_native and _can_stack_lanes(lane.kernel)))
             ):
                 break
             numbers.append(number)
@@ -277,10 +284,11 @@ class LazyLaneTrainingResults:
 
 
 def can_join_lanes(kernel: Kernel) -> bool:
-    """Return whether groups of clients that use `kernel` can be joined into one batch without changing their results.
+    """Return whether the lanes of a kernel can be joined without changing their results."""
+    return kernel.trains_in_one_call() if isinstance(kernel, NativeKernel) else _can_stack_lanes(kernel)
 
-    This needs a multilayer perceptron, SGD and the cross-entropy loss.
-    """
+
+def _can_stack_lanes(kernel: Kernel) -> bool:
     return (
         isinstance(kernel, LaneKernel)
         and isinstance(kernel.stepper, MlpTrainingStepper)
@@ -299,7 +307,7 @@ def can_join_lanes(kernel: Kernel) -> bool:
 
 def _get_lane_device(lane: Lane) -> torch.device:
     """Return the device (CPU or GPU) on which a group of clients trains with batched operations."""
-    return cast("LaneKernel", lane.kernel).device
+    return lane.kernel.device if isinstance(lane.kernel, LaneKernel) else CPU
 
 
 class _LaneWithMinibatches(NamedTuple):
@@ -323,6 +331,9 @@ def train_joined_lanes(lanes: Sequence[Lane], batcher: MultiLaneTrainer) -> list
     pool = batcher.get_buffer_for_client_updates(
         sum(len(lane.clients) for lane in lanes), lanes[0].params.shape[-1], _get_lane_device(lanes[0])
     )
+    kernel = lanes[0].kernel
+    if isinstance(kernel, NativeKernel):
+        return _train_native_lanes(kernel, lanes, pool)
     results: dict[int, LaneResult | Exception] = {}
     by_lane: dict[int, TrainingAdjustments] = {}
     for number, lane in enumerate(lanes):
@@ -349,6 +360,52 @@ def train_joined_lanes(lanes: Sequence[Lane], batcher: MultiLaneTrainer) -> list
                 results |= {sampled.number: error for sampled in part}
             pool = pool[count:]
     return [results[number] for number in range(len(lanes))]
+
+
+def _train_native_lanes(
+    kernel: NativeKernel, lanes: Sequence[Lane], pool: npt.NDArray[np.float32]
+) -> list[LaneResult | Exception]:
+    """Train one kernel's lanes, in one call if they differ only in their models and shifts."""
+    parts = [slice(*ends) for ends in pairwise((0, *accumulate(len(lane.clients) for lane in lanes)))]
+    # After an error the lanes train alone, so that it is raised for the lane that has caused it.
+    with suppress(Exception):
+        if (adjustments := _join_adjustments(lanes)) is not None and kernel.trains_in_one_call(adjustments):
+            params = lanes[0].params
+            if params.ndim > 1 or any(lane.params is not params for lane in lanes):
+                params = np.empty_like(pool)
+                for lane, rows in zip(lanes, parts, strict=True):
+                    params[rows] = lane.params
+            clients = np.concatenate([lane.clients for lane in lanes])
+            joined = kernel.train(params, clients, lanes[0].round, None, adjustments, pool)
+            return [
+                LaneResult(lane.clients, pool[rows], joined.losses[rows], joined.steps[rows], joined.examples[rows])
+                for lane, rows in zip(lanes, parts, strict=True)
+            ]
+    return [_train_into(lane, pool[rows]) for lane, rows in zip(lanes, parts, strict=True)]
+
+
+def _train_into(lane: Lane, deltas: npt.NDArray[np.float32]) -> LaneResult | Exception:
+    try:
+        result = lane.train_separately(lane.adjustments)
+    except Exception as error:
+        return error
+    np.copyto(deltas, result.deltas)
+    return replace(result, deltas=deltas)
+
+
+def _join_adjustments(lanes: Sequence[Lane]) -> TrainingAdjustments | None:
+    """Return the adjustments of all lanes as one, or None if they differ in more than their shifts."""
+    if any(lane.round != lanes[0].round for lane in lanes):
+        return None
+    parts = [lane.adjustments for lane in lanes]
+    if all(part is NO_ADJUSTMENTS for part in parts):
+        return NO_ADJUSTMENTS
+    if not all(_can_join_adjustments(part) and part.completed_steps is None for part in parts):
+        return None
+    if len({(p.shift is None, p.proximal_mu, p.lr_factor, p.decay, p.frozen, p.private) for p in parts}) > 1:
+        return None
+    shifts = [part.shift for part in parts if part.shift is not None]
+    return replace(parts[0], shift=np.concatenate(shifts)) if shifts else parts[0]
 
 
 def _can_join_adjustments(adjustments: TrainingAdjustments) -> bool:

@@ -40,6 +40,15 @@ def get_address(array: npt.NDArray[Any] | None, size: int, dtype: npt.DTypeLike 
     return addressof(c_char.from_buffer(array.data)) if size and flags.writeable else array.ctypes.data
 
 
+def locate_rows(rows: Floats | None, count: int, size: int) -> tuple[int | None, int]:
+    """Return the address of `count` rows, and the floats from one to the next. A vector stands for equal rows."""
+    if rows is None or rows.ndim == 1:
+        return get_address(rows, size), 0
+    if len(rows) != count or not rows.flags.aligned:
+        raise ValueError(f"the native kernel needs {count} aligned rows, got the shape {rows.shape}")
+    return get_address(rows[0], size), rows.strides[0] // 4
+
+
 def as_floats(array: npt.NDArray[Any]) -> Floats:
     """Return an array in a form that the library can read, without a copy if possible."""
     is_ready = array.dtype == np.float32 and array.flags.c_contiguous and array.flags.aligned

@@ -64,6 +64,16 @@ class Workspace:
         self.can_clip = can_clip(self.settings, len(self.weights))
         self.can_take_adam_step = can_take_adam_step(self.settings, len(self.weights))
 
+    def takes_steps_itself(self, adjustments: TrainingAdjustments) -> bool:
+        """Whether the library's own optimizer can take the steps."""
+        if adjustments.mask is not None or adjustments.adaptive_lr is not None or adjustments.on_step is not None:
+            return False
+        if self.settings.is_heavy_ball:
+            return True
+        # The library takes the norm of one flat vector, and hooks may leave tensors without a gradient.
+        has_private = adjustments.private and (adjustments.proximal_mu or self.settings.work.proximal_mu)
+        return self.can_clip and not (adjustments.step_hooks or adjustments.frozen or has_private)
+
     @cached_property
     def hooked_networks(self) -> HookedNetworks:
         return HookedNetworks(self.plan, self.runner)
@@ -79,8 +89,8 @@ class Lane:
     adjustments: TrainingAdjustments
     slots: Floats
     earlier_steps: Tensor | None
-    hooks: LaneHooks | None
-    networks: HookedNetworks | None
+    hooks: LaneHooks | None = None
+    networks: HookedNetworks | None = None
 
 
 class Client:
@@ -93,16 +103,12 @@ class Client:
         self._network = space.network
         self._lane = lane
         self._row = row
-        self._id = int(lane.clients[row])
+        self._ids = lane.clients[row : row + 1]
         self._sizes = lane.batches.batch_sizes.get_client_batch_sizes(row)
         self._stride = lane.batches.positions.shape[2]
         adjustments, runner = lane.adjustments, space.runner
-        self._derive_key = partial(derive_step_seed, runner.seed, lane.batches.round, self._id)
-        # The library takes the norm of one flat vector, and hooks may leave tensors without a gradient.
-        clips = space.can_clip and lane.hooks is None and not (lane.settings.frozen or lane.settings.private)
-        is_known = space.settings.is_heavy_ball or clips
-        is_sgd = is_known and adjustments.mask is None and adjustments.adaptive_lr is None
-        self._is_fused = is_sgd and adjustments.on_step is None
+        self._derive_key = partial(derive_step_seed, runner.seed, lane.batches.round, int(lane.clients[row]))
+        self._is_fused = space.takes_steps_itself(adjustments)
         self._augment = (
             TrainingImageAugmenter(runner.work.augment, runner.seed, lane.batches.round)
             if runner.work.augment
@@ -171,12 +177,12 @@ class Client:
         dataset = self._space.dataset
         assert dataset is not None
         positions = self._lane.batches.positions[self._row, : len(self._sizes)]
-        moves = None if self._augment is None else self._augment.list_moves(self._id, positions)
-        return dataset.select(self._id, positions, moves)
+        moves = None if self._augment is None else self._augment.list_moves(self._ids, positions[None])
+        return dataset.select(self._ids, positions, moves)
 
     def _load_batches(self) -> Iterator[tuple[Tensor, Tensor]]:
-        source, client = self._space.runner.source, np.array([self._id])
-        return data_loading.iterate_client_batches(source, client, self._lane.batches, self._row, self._augment)
+        source = self._space.runner.source
+        return data_loading.iterate_client_batches(source, self._ids, self._lane.batches, self._row, self._augment)
 
     def _find_loss(self, examples: Examples) -> BatchLoss | None:
         """Return None if the library computes the loss. PyTorch decides about labels that are out of range."""
@@ -198,7 +204,7 @@ class Client:
         """Yield the batches. If they `stay` unchanged, tell the model where each lies among the round's examples."""
         positions = self._lane.batches.positions[self._row, : len(self._sizes)]
         distinct = np.flatnonzero(np.bincount(positions.reshape(-1)))
-        examples = dataset.select(self._id, distinct, None)
+        examples = dataset.select(self._ids, distinct, None)
         for size, rows in zip(self._sizes, distinct.searchsorted(positions), strict=True):
             x, y = examples.read(rows[:size])
             if stay:

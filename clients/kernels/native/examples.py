@@ -168,11 +168,12 @@ class Dataset:
             return None
         return cls(data, augment)
 
-    def select(self, client: int, positions: Integers, moves: Integers | None) -> Examples:
-        """Return a client's examples at some positions."""
-        data = self._data
-        own = data.order[data.offsets[client] : data.offsets[client + 1]]
-        return self.select_rows(own.take(positions.reshape(-1), mode="clip"), moves)
+    def select(self, clients: Integers, positions: Integers, moves: Integers | None) -> Examples:
+        """Return some clients' examples. `positions` has equally many for each, and may be padded with any."""
+        offsets = self._data.offsets
+        places = positions.reshape(len(clients), -1) + offsets[clients, None]
+        np.minimum(places, offsets[1:][clients, None] - 1, out=places)
+        return self.select_rows(self._data.order[places.reshape(-1)], moves)
 
     def select_rows(self, rows: Integers, moves: Integers | None = None) -> Examples:
         data = self._data

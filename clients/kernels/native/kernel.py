@@ -13,6 +13,7 @@ from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.native.arrays import LINE, Floats, allocate, as_floats, round_up
 from fedsim.clients.kernels.native.client import Client, Lane, Workspace
 from fedsim.clients.kernels.native.plan import NativePlan
+from fedsim.clients.kernels.native.whole_lane import WholeLane
 from fedsim.clients.kernels.stacked_parameters import (
     flatten_optimizer_state,
     unflatten_optimizer_state,
@@ -21,7 +22,7 @@ from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
 from fedsim.clients.kernels.step_hooks.runner import open_step_hooks
 from fedsim.clients.lasting_rows import is_long, mark_lasting
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
-from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.vector_pool import VectorPool
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers
@@ -34,10 +35,15 @@ class NativeKernel:
 
     def __init__(self, plan: NativePlan, runner: StepHookRunner, module_buffers: ModuleBuffers | None) -> None:
         self._space = Workspace(plan, runner)
+        self._whole_lane = WholeLane(self._space)
         self._module_buffers = module_buffers
         self._deltas = np.empty((0, runner.layout.size), np.float32)
         self._pool = VectorPool()
         self._slots = np.empty((0, 0), np.float32)
+
+    def trains_in_one_call(self, adjustments: TrainingAdjustments = NO_ADJUSTMENTS) -> bool:
+        """Whether no step needs Python, so that one call of the library can train many clients."""
+        return self._module_buffers is None and self._whole_lane.accepts(adjustments)
 
     def train(
         self,
@@ -46,31 +52,19 @@ class NativeKernel:
         round: int,
         optimizer_state: Floats | None = None,
         adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
+        out: Floats | None = None,
     ) -> LaneResult:
-        runner, statistics = self._space.runner, self._space.plan.program.statistics
-        size = runner.layout.size
+        """As `Kernel.train`. The updates go to `out` if it is given."""
+        runner = self._space.runner
         counts = runner.source.example_counts[clients]
         batches = draw_lane_batches(runner.work, runner.seed, round, clients, counts, adjustments)
         settings = self._space.settings.for_round(round, adjustments)
-        deltas = self._allocate_updates(len(clients), size)
+        deltas = self._allocate_updates(len(clients), runner.layout.size) if out is None else out
         slots, earlier_steps = self._load_optimizer_state(len(clients), optimizer_state)
-        losses, buffers = np.zeros(len(clients)), []
-        # This traces the module, which the hooks' recorder would prevent.
-        networks = self._space.hooked_networks if adjustments.step_hooks else None
-        with (
-            random_generators.restoring_generators() if self._space.is_random else nullcontext(),
-            open_step_hooks(runner, adjustments, params, clients, round) as hooks,
-        ):
-            lane = Lane(clients, batches, settings, adjustments, slots, earlier_steps, hooks, networks)
-            for row in range(len(clients)):
-                model = as_floats(params if params.ndim == 1 else params[row])
-                if self._module_buffers is not None:
-                    self._module_buffers.load(torch.tensor(model[size:]))
-                client = Client(self._space, lane, row, model[:size], statistics.read())
-                losses[row] = client.train(deltas[row])
-                if self._module_buffers is not None:
-                    statistics.write(client.statistics)
-                    buffers.append(self._module_buffers.read().numpy())
+        lane = Lane(clients, batches, settings, adjustments, slots, earlier_steps)
+        losses = np.zeros(len(clients))
+        trained = self._whole_lane.train(lane, params, deltas, losses) if self.trains_in_one_call(adjustments) else 0
+        buffers = self._train_in_turn(lane, trained, round, params, deltas, losses) if trained < len(clients) else []
         steps = batches.steps
         return LaneResult(
             clients=clients,
@@ -80,8 +74,31 @@ class NativeKernel:
             examples=batches.examples,
             optimizer_state=flatten_optimizer_state(settings.optimizer, slots, steps, optimizer_state),
             buffers=np.stack(buffers) if buffers else None,
-            reports=None if hooks is None else hooks.read_reports(),
+            reports=None if lane.hooks is None else lane.hooks.read_reports(),
         )
+
+    def _train_in_turn(
+        self, lane: Lane, first: int, round: int, params: Parameters, deltas: Floats, losses: Vector
+    ) -> list[Floats]:
+        """Train the clients from the row `first` on, and return their buffers."""
+        runner, statistics = self._space.runner, self._space.plan.program.statistics
+        size, buffers = runner.layout.size, []
+        # This traces the module, which the hooks' recorder would prevent.
+        lane.networks = self._space.hooked_networks if lane.adjustments.step_hooks else None
+        with (
+            random_generators.restoring_generators() if self._space.is_random else nullcontext(),
+            open_step_hooks(runner, lane.adjustments, params, lane.clients, round) as lane.hooks,
+        ):
+            for row in range(first, len(lane.clients)):
+                model = as_floats(params if params.ndim == 1 else params[row])
+                if self._module_buffers is not None:
+                    self._module_buffers.load(torch.tensor(model[size:]))
+                client = Client(self._space, lane, row, model[:size], statistics.read())
+                losses[row] = client.train(deltas[row])
+                if self._module_buffers is not None:
+                    statistics.write(client.statistics)
+                    buffers.append(self._module_buffers.read().numpy())
+        return buffers
 
     def _allocate_updates(self, count: int, size: int) -> Floats:
         if count == 1 and is_long(size):

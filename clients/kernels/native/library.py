@@ -38,9 +38,9 @@ def _open() -> ctypes.CDLL | str:
         )
     library.fedsim_name_vectors.restype = ctypes.c_char_p
     library.fedsim_scratch_size.restype = ctypes.c_int64
-    library.fedsim_sum_products.restype = ctypes.c_double
-    library.fedsim_sum_products.argtypes = [ctypes.c_void_p] * 2 + [ctypes.c_int64]
-    library.fedsim_sum_products_and_squares.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64]
+    library.fedsim_multiply_rows.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64] * 2
+    library.fedsim_multiply_and_square.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64] * 2
+    library.fedsim_add_rows.argtypes = [ctypes.c_void_p] * 4 + [ctypes.c_int64] * 2
     library.fedsim_sum_rows.argtypes = [ctypes.c_void_p] * 5 + [ctypes.c_int64] * 2
     library.fedsim_weighted_sums.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64] * 3
     return library

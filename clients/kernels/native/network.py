@@ -16,13 +16,14 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.kernels.native import structs
-from fedsim.clients.kernels.native.arrays import Floats, allocate, get_address
+from fedsim.clients.kernels.native.arrays import Floats, Integers, allocate, get_address, locate_rows
 from fedsim.clients.kernels.native.examples import Batch, Examples
 from fedsim.clients.kernels.native.library import load_library
 from fedsim.clients.kernels.native.lowering import RECURRENT, Program
 from fedsim.clients.kernels.native.memory import Memory, describe_parameters
 from fedsim.clients.kernels.native.structs import Kind, Mode
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
+from fedsim.core.contracts import Vector
 from fedsim.plugins.errors import PluginError
 
 PASS_EXAMPLES = 256
@@ -121,11 +122,14 @@ class Network:
         self._restrictions = frozen, private
 
     def use_optimizer(self, sgd: Sgd) -> None:
+        self._set_coefficients(sgd)
+        for name in ("velocity", "shift", "start"):
+            self._point(self.call.sgd, name, getattr(sgd, name), self._size)
+
+    def _set_coefficients(self, sgd: Sgd) -> None:
         struct = self.call.sgd
         struct.momentum, struct.decay, struct.pull = sgd.momentum, sgd.decay, sgd.pull
         struct.clip_norm, struct.shift_decay = sgd.clip_norm, sgd.shift_decay
-        for name in ("velocity", "shift", "start"):
-            self._point(struct, name, getattr(sgd, name), self._size)
 
     def draw_masks(self, batch: Batch) -> Batch:
         """Return a batch with the dropout masks that the module would draw from PyTorch's generator."""
@@ -153,7 +157,7 @@ class Network:
         self._check_labels(examples)
         self._check_size(min(sizes))
         self._read(Batch(examples, (len(sizes) - 1) * stride, max(sizes)))
-        call, count = self.call, 1 + _CALL_PRODUCTS // (self.program.products * max(sizes) + 10**4)
+        call, count = self.call, self.count_steps_per_call(max(sizes))
         if call.sgd.clip_norm:
             self._point(call, "gradient", self.gradient, self._size)
         call.stride = stride
@@ -169,6 +173,44 @@ class Network:
         # The model may lie in shared memory, which is reused once nothing refers to it.
         self.arrays.update(initial=None, origin=None)
         return float(call.loss)
+
+    def count_steps_per_call(self, batch_size: int) -> int:
+        return 1 + _CALL_PRODUCTS // (self.program.products * batch_size + 10**4)
+
+    def train_clients(
+        self, examples: Examples, sizes: Integers, rates: Vector, sgd: Sgd, models: Floats, updates: Floats
+    ) -> Vector:
+        """Train several clients in the loaded vector, write their updates, and return the sum of each one's losses.
+
+        `sizes` is (clients, steps), with 0 after a client's last step. Each step has an equal share of the examples.
+        `models` and the optimizer's vectors have one row for each client, or are one vector for all.
+        """
+        assert not self.program.batch_norms, "the clients would share their running statistics"
+        call, clients = self.call, self.call.clients
+        count, steps = sizes.shape
+        stride = len(examples) // sizes.size
+        if sizes.view(np.uint64).max() > stride:
+            raise IndexError(f"a batch is larger than its share of {stride} examples")
+        self._check_labels(examples)
+        self._read(Batch(examples, 0, stride))
+        self._set_coefficients(sgd)
+        if sgd.clip_norm:
+            self._point(call, "gradient", self.gradient, self._size)
+        call.steps, call.stride = steps, stride
+        self._point(call, "sizes", sizes, sizes.size, np.int64)
+        self._point(call, "rates", rates, steps, np.float64)
+        clients.count, clients.size = count, self._size
+        clients.has_pull = sgd.start is not None
+        clients.models, clients.model_stride = locate_rows(models, count, self._size)
+        clients.shifts, clients.shift_stride = locate_rows(sgd.shift, count, self._size)
+        clients.velocities, clients.velocity_stride = locate_rows(sgd.velocity, count, self._size)
+        clients.updates = get_address(updates, count * self._size)
+        losses = np.empty(count)
+        clients.losses = get_address(losses, count, np.float64)
+        self.arrays["clients"] = models, sgd.shift, sgd.velocity, updates, losses
+        self._run("train_clients")
+        del self.arrays["clients"]
+        return losses
 
     def take_step(self, batch: Batch, rate: float, loss: BatchLoss | None = None) -> float:
         """Take one SGD step, and return the loss. By default, that is the mean cross-entropy."""

@@ -76,6 +76,13 @@ class Examples(Structure):
     )
 
 
+class Clients(Structure):
+    _fields_ = _declare(
+        (c_void_p, "models shifts velocities updates losses"),
+        (c_int64, "count size model_stride shift_stride velocity_stride has_pull"),
+    )
+
+
 class Call(Structure):
     _fields_ = _declare(
         (c_void_p, "layers parameters"),
@@ -95,4 +102,5 @@ class Call(Structure):
         (c_double, "bound"),
         (c_int64, "steps stride"),
         (c_void_p, "sizes rates initial origin"),
+        (Clients, "clients"),
     )

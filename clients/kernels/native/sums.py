@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from ctypes import c_double, c_void_p
 from typing import Any
 
@@ -12,7 +12,7 @@ import numpy.typing as npt
 from fedsim.clients.kernels.base import Float64Sums
 from fedsim.clients.kernels.native.arrays import Floats, as_floats, get_address
 from fedsim.clients.kernels.native.library import load_library
-from fedsim.clients.lasting_rows import try_to_keep
+from fedsim.clients.lasting_rows import is_long, try_to_keep
 from fedsim.core.aggregation_requests import Total, Vector, add_weighted_rows, compute_inner_products
 from fedsim.core.sum_memory import allocate_sum
 from fedsim.core.unfinished_sums import DeferredSum
@@ -58,12 +58,25 @@ def add_rows(total: Total, weights: Vector, rows: npt.NDArray[Any]) -> Total:
     """Do what `add_weighted_rows` does, adding each row to the total in turn. The result may be a `DeferredSum`."""
     if rows.dtype != np.float32:
         return add_weighted_rows(total, weights, rows)
+    if not is_long(rows.shape[1]) and not isinstance(total, _WaitingRows):
+        return _add_rows_now(total, weights, as_floats(rows))
     waiting = total if isinstance(total, _WaitingRows) else _WaitingRows(total, rows.shape[1])
     # Not sooner, because the last rows of a node can go straight into the total of all nodes.
     if len(waiting.rows) >= MAX_WAITING_ROWS:
         waiting.compute()
     waiting.append(weights, as_floats(rows))
     return waiting if try_to_keep(rows) else waiting.compute()
+
+
+def _add_rows_now(start: Vector | None, weights: Vector, rows: Floats) -> Vector:
+    count, size = rows.shape
+    total = allocate_sum(size) if start is None else start
+    target = get_address(total, size, np.float64)
+    weights = np.ascontiguousarray(weights, np.float64)
+    factors = get_address(weights, count, np.float64)
+    source = None if start is None else target
+    load_library().fedsim_add_rows(target, source, factors, get_address(rows, count * size), count, size)
+    return total
 
 
 def write_weighted_sum(vectors: Sequence[Floats], weights: Vector, total: Vector) -> None:
@@ -79,20 +92,23 @@ def multiply_rows(left: npt.NDArray[Any], right: npt.NDArray[Any]) -> Vector:
     """Do what `compute_inner_products` does."""
     if not _can_multiply(left, right):
         return compute_inner_products(left, right)
-    left, right = as_floats(left), as_floats(right)
-    pairs = zip(_locate_rows(left), _locate_rows(right), strict=True)
-    return np.array([load_library().fedsim_sum_products(x, y, left.shape[1]) for x, y in pairs])
+    return _multiply(load_library().fedsim_multiply_rows, np.empty(len(left)), left, right)
 
 
 def multiply_and_square(left: npt.NDArray[Any], right: npt.NDArray[Any]) -> tuple[Vector, Vector]:
     """Return `multiply_rows(left, right)` and `multiply_rows(right, right)` from one pass."""
     if not _can_multiply(left, right):
         return multiply_rows(left, right), multiply_rows(right, right)
-    left, right = as_floats(left), as_floats(right)
-    results = np.empty((len(left), 2))
-    for result, x, y in zip(results, _locate_rows(left), _locate_rows(right), strict=True):
-        load_library().fedsim_sum_products_and_squares(get_address(result, 2, np.float64), x, y, left.shape[1])
+    results = _multiply(load_library().fedsim_multiply_and_square, np.empty((len(left), 2)), left, right)
     return results[:, 0], results[:, 1]
+
+
+def _multiply(function: Callable[..., None], results: Vector, left: Floats, right: Floats) -> Vector:
+    left, right = as_floats(left), as_floats(right)
+    x = get_address(left, left.size)
+    y = x if right is left else get_address(right, left.size)
+    function(get_address(results, results.size, np.float64), x, y, *left.shape)
+    return results
 
 
 def _can_multiply(left: npt.NDArray[Any], right: npt.NDArray[Any]) -> bool:

@@ -124,6 +124,14 @@ typedef struct {
     const float *fills;   /* [augmentation][channel] */
 } Examples;
 
+/* Clients that train in turn. Each array has a row of `size` floats for each client, and a stride of 0 shares one. */
+typedef struct {
+    const float *models, *shifts; /* `shifts` and `velocities` may be null. */
+    float *velocities, *updates;
+    double *losses; /* [client], the sum over the steps */
+    Index count, size, model_stride, shift_stride, velocity_stride, has_pull;
+} Clients;
+
 /* What the backward pass does with the parameters' gradients. */
 typedef enum { STORE, ACCUMULATE, DESCEND, PER_EXAMPLE } Mode;
 
@@ -156,19 +164,24 @@ typedef struct {
     const double *rates;
     const float *initial; /* If given, the first step reads these weights, which saves copying them. */
     const float *origin;  /* If given, the last step subtracts these weights, and so leaves the update. */
+
+    /* Several clients: the examples and `sizes` are [client][step], with a size of 0 after a client's last step. */
+    Clients clients;
 } Call;
 
-/* The entry points, in network.c, adam.c and sums.c. */
+/* The entry points, in network.c, clients.c, adam.c and sums.c. */
 typedef void Entry(Call *call);
-EXPORT Entry fedsim_forward, fedsim_backward, fedsim_differentiate, fedsim_descend, fedsim_train;
+EXPORT Entry fedsim_forward, fedsim_backward, fedsim_differentiate, fedsim_descend, fedsim_train, fedsim_train_clients;
 EXPORT Index fedsim_scratch_size(const Call *call);
 EXPORT int fedsim_is_supported(void);
 EXPORT int fedsim_is_portable(void);
 EXPORT void fedsim_update_moments(const Adam *adam);
 EXPORT void fedsim_take_adam_step(const Adam *adam);
 EXPORT double fedsim_sum_squares(const float *x, Index count);
-EXPORT double fedsim_sum_products(const float *x, const float *y, Index count);
-EXPORT void fedsim_sum_products_and_squares(double *results, const float *x, const float *y, Index count);
+EXPORT void fedsim_multiply_rows(double *results, const float *x, const float *y, Index count, Index size);
+EXPORT void fedsim_multiply_and_square(double *results, const float *x, const float *y, Index count, Index size);
+EXPORT void fedsim_add_rows(double *to, const double *from, const double *w, const float *rows, Index count,
+                            Index size);
 EXPORT void fedsim_sum_rows(double *to, const double *from, const double *onto, const double *w,
                             const float *const *rows, Index count, Index size);
 EXPORT void fedsim_weighted_sums(double *sums, const double *weights, const float *const *rows, Index num_sums,

@@ -32,15 +32,17 @@ double fedsim_sum_squares(const float *x, Index count) {
     return result;
 }
 
-double fedsim_sum_products(const float *x, const float *y, Index count) {
-    if (x == y) return fedsim_sum_squares(x, count);
-    double result = 0;
-    sum_products(1, &result, x, y, count);
-    return result;
+/* results [row] = x . y for the rows of x and y (count, size) */
+void fedsim_multiply_rows(double *results, const float *x, const float *y, Index count, Index size) {
+    FOR (r, count) {
+        if (x == y) results[r] = fedsim_sum_squares(x + r * size, size);
+        else sum_products(1, results + r, x + r * size, y + r * size, size);
+    }
 }
 
-void fedsim_sum_products_and_squares(double *results, const float *x, const float *y, Index count) {
-    sum_products(2, results, x, y, count);
+/* results [row][x . y, y . y] */
+void fedsim_multiply_and_square(double *results, const float *x, const float *y, Index count, Index size) {
+    FOR (r, count) sum_products(2, results + 2 * r, x + r * size, y + r * size, size);
 }
 
 /* to = onto + (from + w[0] rows[0] + w[1] rows[1] + ...), where `from` and `onto` may each be null or `to`.
@@ -68,6 +70,17 @@ static void sum_columns(double *to, const double *from, const double *onto, cons
 void fedsim_sum_rows(double *to, const double *from, const double *onto, const double *w, const float *const *rows,
                      Index count, Index size) {
     sum_columns(to, from, onto, w, rows, count, 0, size);
+}
+
+/* `fedsim_sum_rows` for the consecutive rows (count, size). */
+void fedsim_add_rows(double *to, const double *from, const double *w, const float *rows, Index count, Index size) {
+    enum { ROWS_PER_PASS = 16 };
+    for (Index first = 0; first < most(count, 1); first += ROWS_PER_PASS) {
+        const float *part[ROWS_PER_PASS] = {0};
+        Index taken = least(count - first, ROWS_PER_PASS);
+        FOR (r, taken) part[r] = rows + (first + r) * size;
+        sum_columns(to, first ? to : from, NULL, w + first, part, taken, 0, size);
+    }
 }
 
 /* sums (num_sums, size) = weights (num_sums, num_rows) @ rows (num_rows, size) */
