@@ -36,6 +36,7 @@ from fedsim.clients.kernels.factory import TRIAL_EXAMPLES
 from fedsim.clients.kernels.kernel_selection import has_convolutions
 from fedsim.clients.kernels.native.evaluation import NativeForward
 from fedsim.clients.kernels.native.examples import Batch, Dataset
+from fedsim.clients.kernels.native.selection import is_small
 from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.personal.stacked_prediction import compute_stacked_logits, predicts_as_plain_mlp
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
@@ -404,9 +405,12 @@ class Evaluator:
     @cached_property
     def _can_stack_own_models(self) -> bool:
         """Whether batched products can serve. Their rounding changes an accuracy only if two logits almost tie."""
-        if self._kernel != "stack" or not self._rules.tuned_evaluation or not self._counts_hits or self._module_buffers:
+        if not self._rules.tuned_evaluation or not self._counts_hits or self._module_buffers:
             return False
-        return not self._config.is_custom_module or predicts_as_plain_mlp(self._module, self._read_trial_batch())
+        if self._kernel == "stack" and not self._config.is_custom_module:
+            return True
+        is_native = self._kernel == "native" and self._rules.native_small_models and is_small(self._module, self._rules)
+        return (is_native or self._kernel == "stack") and predicts_as_plain_mlp(self._module, self._read_trial_batch())
 
     def _read_trial_batch(self) -> Tensor:
         return copy_to_tensor(self._test.x[np.arange(TRIAL_EXAMPLES) % len(self._test)], self._device)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from math import prod
@@ -106,6 +107,9 @@ class KernelFactory:
                 selection.refuse_if_required(self.work, f"{format_model_name(config, module)}: {error}")
                 if self.device.type == "cpu" and selection.is_sequence_model(module):
                     log.info("PyTorch trains this model instead of the native kernel: %s", error)
+        elif selection.may_skip_python(self.work, loss):
+            with suppress(UnsupportedError):
+                return self._choose_native(sample, tokens=tokens, allows_python=False)
         if self.device.type == "cpu" and not tokens:
             choice = choose_convolution_kernel(choice, self.work, module, shape, loss)
         if sample is None or choice.kernel == "quadratic":
@@ -118,7 +122,9 @@ class KernelFactory:
             choice = choose_stateful_lanes(choice, config, self.work, module, loss, *sample)
         return self._create_check(*sample).verify_kernel_or_choose_slower(choice)
 
-    def _choose_native(self, sample: tuple[torch.Tensor, torch.Tensor] | None, *, tokens: bool) -> KernelChoice:
+    def _choose_native(
+        self, sample: tuple[torch.Tensor, torch.Tensor] | None, *, tokens: bool, allows_python: bool = True
+    ) -> KernelChoice:
         module, loss = self.module, self.loss
         if self.device.type != "cpu":
             raise UnsupportedError(f"it runs on a CPU, and the device is {self.device}")
@@ -128,6 +134,8 @@ class KernelFactory:
         y = None if sample is None else sample[1]
         needs_two = bool((self.module_check or _BUILT_IN).running_stats_layers)
         plan = selection.plan_training(self.work, module, self.data.input_shape, loss, y, needs_two_examples=needs_two)
+        if not allows_python and (plan.program.dropouts or self.module_buffers or not plan.has_cross_entropy):
+            raise UnsupportedError("its steps need Python")
         self.library_problem = library.find_library_problem()
         if self.library_problem is not None:
             raise UnsupportedError(self.library_problem)

@@ -141,6 +141,8 @@ class LocalTrainingConfig:
     """The behaviors with which the run began, among them those that set how it rounds."""
     caches_features: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether clients may train on the cached features of a frozen backbone, because no hook needs their inputs."""
+    has_plain_steps: bool = field(default=False, repr=False, metadata={"internal": True})
+    """Whether it is known that no method runs Python code in each local step."""
     feature_layers: tuple[str | None, ...] = field(default=(), repr=False, metadata={"internal": True})
     """The `feature_layer` of each hook that has one."""
     tolerates_nonfinite: bool = field(default=False, repr=False, metadata={"internal": True})

@@ -34,6 +34,7 @@ class Apfl(PersonalMethod):
     """APFL: each client uses a mixture of its own model and the global model (Deng et al. 2020)."""
 
     paper_name: ClassVar[str] = "APFL"
+    _acts_on_each_step = True
 
     method: Literal["apfl"] = "apfl"
     alpha: Annotated[float, Ge(0), Le(1)] = 0.5

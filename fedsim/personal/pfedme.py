@@ -36,6 +36,7 @@ class PFedMe(PersonalMethod):
 
     privacy_kinds = ("local", "central")
     paper_name: ClassVar[str] = "pFedMe"
+    _acts_on_each_step = True
 
     method: Literal["pfedme"] = "pfedme"
     proximal_mu: Annotated[float, Gt(0)] = 15.0

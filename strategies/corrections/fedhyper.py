@@ -71,6 +71,8 @@ class FedHyper(Correction[ClientLrState]):
     (2.0, [0.5])
     """
 
+    _acts_on_each_step = True
+
     name: Literal["fedhyper"] = "fedhyper"
     bound: Annotated[float, Ge(1)] = 3.0
     """The learning rate factor stays between 1/bound and bound. The authors' step rule always uses 10."""

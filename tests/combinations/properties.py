@@ -128,7 +128,9 @@ def _depends_on_population(case, name):
 
 def check_batching_only_rounds(case, whole, generator):
     kernel = whole.summary["engine"]["training"]
-    if case.has("sensitive") or not any(word in kernel for word in ("stack", "dense", "vmap", "convolution")):
+    is_batched = any(word in kernel for word in ("stack", "dense", "vmap", "convolution"))
+    is_small = "native" in kernel and case.scenario["model"]["name"] in ("linear", "mlp")
+    if case.has("sensitive") or not (is_batched or is_small):
         return
     short = change(case.scenario, {"rounds": 2 if case.has("buffered") else 1})
     batched = run(short, "batched")

@@ -1,9 +1,11 @@
 import itertools
+from collections import Counter
 
 import numpy as np
 import pytest
 
 import fedsim
+from fedsim.clients.kernels.native.network import Network
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from tests.native.user_code import SHAPE
 
@@ -36,6 +38,23 @@ def scenario(tmp_path_factory):
         "strategy": {"name": "fedavg"},
         "engine": {"kind": "serial", "nodes": 2},
     }
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """How often each function of the library is called. `train` counts clients, even if they share a call."""
+    counts, call = Counter(), Network._run
+
+    def count(network, name):
+        counts[name] += 1
+        if name == "train_clients":
+            counts["train"] += network.call.clients.count
+        if not network._for_training:
+            counts["evaluate"] += 1
+        call(network, name)
+
+    monkeypatch.setattr(Network, "_run", count)
+    return counts
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@
 #include <string.h>
 
 typedef void Function(void *call);
-Function fedsim_forward, fedsim_backward, fedsim_differentiate, fedsim_descend, fedsim_train;
+Function fedsim_forward, fedsim_backward, fedsim_differentiate, fedsim_descend, fedsim_train, fedsim_train_clients;
 int fedsim_choose_vectors(int wants_wide);
 const char *fedsim_name_vectors(void);
 
@@ -20,7 +20,8 @@ static size_t read_number(void) {
 
 /* With an argument, use wide vectors if the build and the processor have them. */
 int main(int argc, __attribute__((unused)) char **argv) {
-    Function *const functions[] = {fedsim_forward, fedsim_backward, fedsim_differentiate, fedsim_descend, fedsim_train};
+    Function *const functions[] = {fedsim_forward, fedsim_backward, fedsim_differentiate,
+                                   fedsim_descend, fedsim_train,    fedsim_train_clients};
     static char *blocks[MAX_BLOCKS];
     static size_t sizes[MAX_BLOCKS];
     if (fedsim_choose_vectors(argc > 1) || fputs(fedsim_name_vectors(), stderr) < 0) return 1;

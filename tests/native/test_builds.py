@@ -8,6 +8,7 @@ import ctypes
 import hashlib
 import platform
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
@@ -21,7 +22,7 @@ from fedsim.clients.kernels.native.network import Network, Sgd
 from tests.native.networks import BRANCHED, compute_gradient, draw_lenet, draw_network, list_seeds, open_network
 from tests.native.sequence_networks import draw_sequence_network
 
-FUNCTIONS = ["forward", "backward", "differentiate", "descend", "train"]
+FUNCTIONS = ["forward", "backward", "differentiate", "descend", "train", "train_clients"]
 WARNINGS = ["-Wall", "-Wextra", "-Wshadow", "-Wconversion", "-Werror"]
 VECTORS = build.AVX2_FLAGS if platform.machine() == "x86_64" else ()
 SANITIZERS = [
@@ -48,6 +49,15 @@ def draw_examples(r, x, y):
     return Examples(images, y.numpy(), r.integers(size, size=2 * size), 255.0, mean, deviation, moves, fills)
 
 
+def train_two_clients(network, examples, weights, sgd):
+    statistics, models = network.arrays["statistics"], np.stack([weights, weights / 2])
+    velocities = None if sgd.velocity is None else np.stack([sgd.velocity] * 2)
+    sizes = np.array([[len(examples) // 2], [1]])
+    network.load(np.zeros_like(weights), statistics)
+    network.train_clients(examples, sizes, np.array([0.01]), replace(sgd, velocity=velocities), models, models.copy())
+    network.load(weights, statistics)
+
+
 def use_every_level(seed):
     """Return results of one network from inputs that do not depend on the processor."""
     module, x, y = draw_network(seed) if seed < SEQUENCES else draw_sequence_network(seed)
@@ -72,6 +82,8 @@ def use_every_level(seed):
         network.load(np.zeros_like(weights), statistics.copy())
         network.train(examples, size, sizes[1:], [0.01], weights)
         network.load(weights, statistics)
+    if not masks and not network.program.batch_norms:
+        train_two_clients(network, examples, weights, Sgd(0.9, 0.01, 0.1, *vectors, **clipping))
     evaluator, batch = open_network(module.eval(), x)
     return weights, gradient, network.arrays["statistics"], np.array(loss), evaluator.predict(batch).numpy()
 
@@ -103,6 +115,7 @@ def record_calls(seeds):
         memory, batch = network.memory, network.arrays["batch"]
         blocks = [np.frombuffer(struct, np.uint8) for struct in (network.call, memory.layers, network.parameters)]
         arrays = [*memory.blocks, *network.arrays.values(), *vars(batch.examples).values(), *batch.masks]
+        arrays += network.arrays.get("clients", ())
         blocks += [array for array in arrays if isinstance(array, np.ndarray) and array.size]
         spans = [(block.ctypes.data, block.nbytes) for block in blocks]
 

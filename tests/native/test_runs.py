@@ -1,7 +1,5 @@
 """Whole runs with the native kernel: the choice, the methods, the engines and failures."""
 
-from collections import Counter
-
 import numpy as np
 import pandas as pd
 import pytest
@@ -92,9 +90,8 @@ def assert_runs_agree(ours, theirs):
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_a_method_runs_in_the_library_and_agrees_with_pytorch(method, run, monkeypatch):
-    (function, settings), calls, call = METHODS[method], Counter(), Network._run
-    monkeypatch.setattr(Network, "_run", lambda network, name: (calls.update([name]), call(network, name)))
+def test_a_method_runs_in_the_library_and_agrees_with_pytorch(method, run, calls):
+    function, settings = METHODS[method]
     theirs = run("torch", **settings)
     assert not calls
     ours = run("auto", **settings)
@@ -113,9 +110,10 @@ def test_a_method_runs_in_the_library_and_agrees_with_pytorch(method, run, monke
         (None, BUILT_IN | {"personal": {"method": "fedbabu"}}, {}),
     ],
 )
-def test_clipping_in_the_library_has_the_bits_of_clipping_in_pytorch(function, settings, options, run, monkeypatch):
-    settings, calls, call = settings | {"client": {"clip_norm": 0.1} | options}, Counter(), Network._run
-    monkeypatch.setattr(Network, "_run", lambda network, name: (calls.update([name]), call(network, name)))
+def test_clipping_in_the_library_has_the_bits_of_clipping_in_pytorch(
+    function, settings, options, run, calls, monkeypatch
+):
+    settings = settings | {"client": {"clip_norm": 0.1} | options}
     monkeypatch.setattr(client, "can_clip", lambda *_: False)
     expected, before = read_model(run(**settings)), calls.copy()
     monkeypatch.setattr(client, "can_clip", can_clip)
@@ -184,8 +182,8 @@ def test_the_rounding_of_a_deep_network_is_no_disagreement(run):
     assert read_kernel(run(model={"name": USER + "deep"}, rounds=1, client={"lr": 1e-4})) == "native"
 
 
-def test_a_tiny_model_is_native_only_on_request(run):
-    ours, theirs = run(model={"name": "linear"}), run("auto", model={"name": "linear"})
+def test_a_tiny_model_agrees_with_the_lanes_of_pytorch(run):
+    ours, theirs = run("auto", model={"name": "linear"}), run("torch", model={"name": "linear"})
     assert (read_kernel(ours), read_kernel(theirs)) == ("native", "stack")
     assert_runs_agree(ours, theirs)
 

@@ -1,14 +1,11 @@
 """Whole runs of sequence models with the native kernel."""
 
-from collections import Counter
-
 import numpy as np
 import pytest
 import torch
 from torch import nn
 
 import fedsim
-from fedsim.clients.kernels.native.network import Network
 from fedsim.clients.training import Trainer
 from fedsim.core import FedsimError, LocalTrainingConfig, ScenarioError
 from fedsim.core.behaviors import Behaviors
@@ -82,11 +79,7 @@ LSTM = {"model": {"name": "lstm", "hidden": 10, "padding": 0}}
         full("last", "differentiate", LSTM | {"client": {"optimizer": "adam", "eps": 0.01, "lr": 0.01}}),
     ],
 )
-def test_a_method_runs_in_the_library_and_agrees_with_pytorch(targets, function, settings, run, data, monkeypatch):
-    calls, call = Counter(), Network._run
-    monkeypatch.setattr(
-        Network, "_run", lambda net, name: (calls.update([name if net._for_training else "evaluate"]), call(net, name))
-    )
+def test_a_method_runs_in_the_library_and_agrees_with_pytorch(targets, function, settings, run, data, calls):
     ours = run("auto", data=data[targets], **settings)
     assert read_kernel(ours) == "native", ours.summary["engine"]["training"]
     assert calls[function] >= 8

@@ -5,11 +5,14 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
+from fedsim.clients.kernels.native.network import PASS_EXAMPLES
 from fedsim.clients.kernels.native.passes import Passes
 from fedsim.clients.kernels.native.plan import NativePlan, lower_module
+from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.tracing.table import LogSoftmax, Shape, UnsupportedError
 from fedsim.clients.kernels.tracing.tracer import count_tokens
 from fedsim.core import LocalTrainingConfig, ScenarioError
+from fedsim.core.behaviors import Behaviors
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.recurrent import GruModule
@@ -20,20 +23,33 @@ from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.losses.token_cross_entropy import TokenCrossEntropy
 
 MIN_PARAMETERS = 60_000
-"""A smaller model without convolutions or recurrence trains faster in PyTorch's lanes, which batch many clients."""
+"""A smaller model without convolutions or recurrence is small: Python takes longer than its step."""
 _OWN_LOSSES = {None: CrossEntropy(), 0: ClassesFirstTokenCrossEntropy(), 1: TokenCrossEntropy()}
 """The loss that the library computes, by the program's `class_axis`."""
 
 
 def prefers_native(work: LocalTrainingConfig, module: nn.Module, *, to_lanes: bool) -> bool:
-    """Whether to try the library instead of PyTorch's lanes, or else of its kernels for one client."""
+    """Whether to try the library, even if Python then runs in each step of each client."""
     if work.kernel != "auto":
         return work.kernel == "native"
+    return work.rules.native and work.lane == "auto" and not (to_lanes and is_small(module, work.rules))
+
+
+def is_small(module: nn.Module, rules: Behaviors) -> bool:
+    """Whether PyTorch's lanes, which run Python once for many clients, are faster if a step needs any."""
+    if rules.native_sequences and any(isinstance(part, nn.RNNBase | GruModule) for part in module.modules()):
+        return False
     weights = list_trainable_parameters(module)
-    is_tiny = sum(map(Tensor.numel, weights)) < MIN_PARAMETERS and all(weight.ndim < 4 for weight in weights)
-    if work.rules.native_sequences and any(isinstance(part, nn.RNNBase | GruModule) for part in module.modules()):
-        is_tiny = False
-    return work.rules.native and work.lane == "auto" and not (is_tiny and to_lanes)
+    return sum(map(Tensor.numel, weights)) < MIN_PARAMETERS and all(weight.ndim < 4 for weight in weights)
+
+
+def may_skip_python(work: LocalTrainingConfig, loss: Loss) -> bool:
+    """Whether `auto` tries the library for a small model, because the settings need no Python in a step."""
+    is_open = work.kernel == work.lane == "auto" and work.lane_bytes is None
+    if not (is_open and work.rules.native and work.rules.native_small_models and work.has_plain_steps):
+        return False
+    is_sgd = OptimizerStepSettings.from_config(work).is_heavy_ball
+    return is_sgd and work.batch_size <= PASS_EXAMPLES and (loss.is_custom or loss in _OWN_LOSSES.values())
 
 
 def plan_training(

@@ -41,7 +41,8 @@ def choose_kernels(scenario: Scenario, work: LocalTrainingConfig, device: str, *
     """Return `work` with the kernels that the hooks and the device allow. `is_new` is false for a stored run."""
     attack = scenario.attack
     poisons = attack is not None and attack.defines("poison_batch")
-    has_step_hooks = poisons or any(overrides(hook, *STEP_METHODS) for hook in list_client_hooks(scenario))
+    hooks = list_client_hooks(scenario)
+    has_step_hooks = poisons or any(overrides(hook, *STEP_METHODS) for hook in hooks)
     privacy = scenario.effective_privacy
     has_epsilon = privacy is not None and privacy.delta is not None
     work = replace(work, caches_features=not has_step_hooks, tolerates_nonfinite=has_epsilon)
@@ -51,8 +52,10 @@ def choose_kernels(scenario: Scenario, work: LocalTrainingConfig, device: str, *
         return replace(work, kernel="torch")
     if work.kernel == "auto" and is_new and has_portable_build():
         return replace(work, kernel="torch")
-    layers = tuple(hook.feature_layer for hook in list_client_hooks(scenario) if hasattr(hook, "feature_layer"))
-    return replace(work, feature_layers=layers)
+    layers = tuple(hook.feature_layer for hook in hooks if hasattr(hook, "feature_layer"))
+    has_masks = any(overrides(hook, "mask_parameters") for hook in hooks)
+    acts_on_steps = any(getattr(part, "_acts_on_each_step", False) for part in (*hooks, scenario.personal))
+    return replace(work, feature_layers=layers, has_plain_steps=not (has_step_hooks or has_masks or acts_on_steps))
 
 
 def find_custom_training(scenario: Scenario, recorded_scalars: RecordedScalars | None) -> CustomTrainingFactory | None:

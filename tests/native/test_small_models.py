@@ -1,0 +1,125 @@
+"""Small models: when `auto` gives them to the library, and that one call for many clients changes no bit."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from fedsim.clients.kernels.lanes.batching import MultiLaneTrainer
+from fedsim.clients.kernels.native import network
+from fedsim.clients.kernels.native.examples import Dataset
+from fedsim.clients.kernels.native.sums import add_rows
+from fedsim.clients.kernels.native.whole_lane import WholeLane
+from fedsim.clients.node import Node, collect_lanes_to_train_together, finish_training_tasks
+from fedsim.clients.training import Trainer
+from fedsim.core import LocalTrainingConfig, Task, TrainingAdjustments
+from fedsim.core.behaviors import Behaviors
+from fedsim.engine.experiment import build_experiment
+from fedsim.models.mlp import Mlp
+from fedsim.scenario import from_dict
+from tests.clients.fakes import collect, ragged, with_targets
+from tests.clients.test_streams import assert_as_alone, assert_same
+
+SMALL = {"model": {"name": "mlp", "hidden": [7]}}
+SHAPE = (2, 3, 5)
+
+
+def create_trainer(data=None, **options):
+    return Trainer(Mlp(hidden=(7,)), LocalTrainingConfig(kernel="native", **options), data or ragged(SHAPE), 1)
+
+
+@pytest.mark.parametrize(
+    ("sections", "kernel"),
+    [
+        ({}, "native"),
+        ({"strategy": "scaffold", "client": {"momentum": 0.9, "augment": ["flip"]}}, "native"),
+        ({"personal": {"method": "ditto"}}, "native"),
+        ({"personal": {"method": "apfl"}}, "stack"),
+        ({"strategy": {"name": "fedavg", "correction": {"name": "fedhyper", "form": "cl"}}}, "stack"),
+        ({"strategy": "fedsam"}, "stack"),
+        ({"client": {"optimizer": "adam"}}, "stack"),
+        ({"client": {"batch_size": 257}}, "stack"),
+        ({"client": {"lane_bytes": 10**6}}, "stack"),
+    ],
+)
+def test_auto_takes_the_library_unless_a_step_needs_python(sections, kernel, scenario):
+    assert build_experiment(from_dict(scenario | SMALL | sections)).trainer.kernel_choice.kernel == kernel
+
+
+def test_a_run_of_an_earlier_release_keeps_its_kernel(scenario):
+    new = from_dict(scenario | SMALL)
+    old = replace(new, client=replace(new.client, rules=Behaviors.of_release("0.8")))
+    assert build_experiment(old).trainer.kernel_choice.kernel == "stack"
+
+
+@pytest.mark.parametrize("strategy", ["fedvarp", "scaffold"])
+def test_all_nodes_of_a_round_train_in_one_call(strategy, run, calls):
+    run("auto", **SMALL, strategy=strategy, rounds=3)
+    assert (calls["train_clients"], calls["train"], calls["differentiate"]) == (3, 12, 0)
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_one_call_has_the_bits_of_a_call_for_each_client(seed, calls, monkeypatch):
+    r = np.random.default_rng(seed)
+
+    def pick(**options):
+        return {name: value for name, value in options.items() if r.random() < 0.5}
+
+    clients = np.arange(7)
+    if seed % 3 == 0:
+        monkeypatch.setattr(Dataset, "open", lambda *_: None)
+        clients = np.delete(clients, 4)
+    options = pick(local_steps=3, momentum=0.5, weight_decay=0.1, proximal_mu=0.3, augment=("crop", "flip"))
+    trainer = create_trainer(batch_size=4, **options)
+    rows = r.normal(0, 0.1, (3, len(clients), trainer.layout.size)).astype(np.float32)
+    limits = r.integers(1, 4, len(clients))
+    adjustments = TrainingAdjustments(**pick(shift=rows[0], decay=0.2, frozen=frozenset({1}), max_steps=limits))
+    inputs = pick(params=rows[1], optimizer_state=rows[2]) | {"build_adjustments": lambda _: adjustments}
+    together = collect(trainer, clients, **inputs)
+    assert calls == {"train_clients": 1, "train": len(clients)}
+    monkeypatch.setattr(WholeLane, "accepts", lambda *_: False)
+    alone = collect(trainer, clients, **inputs)
+    assert_same(together, alone)
+    np.testing.assert_array_equal(together.optimizer_state, alone.optimizer_state)
+
+
+def test_a_long_lane_returns_to_python_for_signals(calls, monkeypatch):
+    trainer = create_trainer(batch_size=4, local_steps=2)
+    expected = collect(trainer, np.arange(7))
+    monkeypatch.setattr(network.Network, "count_steps_per_call", lambda *_: 5)
+    assert_same(collect(trainer, np.arange(7)), expected)
+    assert calls["train_clients"] == 1 + 4
+
+
+@pytest.mark.parametrize("differs", [None, "round", "params", "adjustments"])
+def test_joined_lanes_equal_separate_ones(differs):
+    trainer = create_trainer(batch_size=4)
+    params = trainer.create_initial_model()
+    first, second = (trainer.lane_splitter.split_into_lanes(params, np.arange(k, 7, 2), 1)[0] for k in (0, 1))
+    changes = {
+        "round": {"round": 2},
+        "params": {"params": 2 * params},
+        "adjustments": {"build_adjustments": lambda _: TrainingAdjustments(lr_factor=0.5)},
+    }
+    assert_as_alone([first, replace(second, **changes.get(differs, {}))])
+
+
+def test_a_wrong_label_and_a_diverging_client_are_named():
+    data = ragged(SHAPE)
+    x, y = data.x.copy(), data.y.copy()
+    y[data.order[data.offsets[3]]] = 9
+    x[data.order[data.offsets[0]]] = np.inf
+    trainer = create_trainer(replace(with_targets(data, y, 4), x=x), batch_size=4)
+    params = trainer.create_initial_model()
+    started = [Node(k, trainer).begin_task(Task(1, params, np.arange(k, 7, 2), {})) for k in (0, 1)]
+    replies = [*finish_training_tasks(started, MultiLaneTrainer().train(collect_lanes_to_train_together(started)))]
+    assert [(one.client, one.kind) for reply in replies for one in reply.failures] == [(0, "non-finite"), (3, "raised")]
+    assert [reply.clients.tolist() for reply in replies] == [[2, 4, 6], [1, 5]]
+
+
+@pytest.mark.parametrize("count", [0, 1, 16, 35])
+def test_a_sum_adds_its_rows_in_turn(count):
+    r = np.random.default_rng(count)
+    weights, rows = r.normal(size=count), r.normal(size=(count, 37)).astype(np.float32)
+    expected = np.einsum("i,ij->j", np.tile(weights, 2), np.vstack([rows, rows]))
+    assert add_rows(add_rows(None, weights, rows), weights, rows).tobytes() == expected.tobytes()
