@@ -63,7 +63,7 @@ class BufferedAsyncNode(Node):
 
     def get_lane_size(self) -> int:
         """Return how many clients can train together ahead of time, or 0 if each must train when it arrives."""
-        can_batch = EARLY_UPDATES in self.store and self.trainer.kernel_choice.lane_size > 1
+        can_batch = EARLY_UPDATES in self.store and self.trainer.kernel_choice.prefers_groups
         return self.trainer.clients_per_call if can_batch else 0
 
     def begin_task(self, task: Task) -> PreparedTrainingTask:

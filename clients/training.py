@@ -434,7 +434,8 @@ class Trainer:
     def can_batch_clients_across_rounds(self) -> bool:
         """Whether asynchronous clients that received the model in different rounds can train in one batch."""
         work, kernel = self.work, self._kernel
-        plain = isinstance(kernel, LaneKernel) and not work.augment and not may_apply_random_transforms(kernel.source)
+        can_batch = isinstance(kernel, LaneKernel) or self.kernel_choice.is_small
+        plain = can_batch and not work.augment and not may_apply_random_transforms(self._examples)
         return work.has_constant_lr and (plain or isinstance(kernel, QuadraticKernel))
 
     @property

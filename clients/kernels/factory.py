@@ -134,12 +134,17 @@ class KernelFactory:
         y = None if sample is None else sample[1]
         needs_two = bool((self.module_check or _BUILT_IN).running_stats_layers)
         plan = selection.plan_training(self.work, module, self.data.input_shape, loss, y, needs_two_examples=needs_two)
-        if not allows_python and (plan.program.dropouts or self.module_buffers or not plan.has_cross_entropy):
+        needs_python = plan.program.dropouts or self.module_buffers or not plan.has_cross_entropy
+        if needs_python and not allows_python:
             raise UnsupportedError("its steps need Python")
         self.library_problem = library.find_library_problem()
         if self.library_problem is not None:
             raise UnsupportedError(self.library_problem)
-        choice = KernelChoice("native", 1, f"version {library.VERSION} of the C library", native=plan)
+        rules = self.work.rules
+        is_small = rules.native_small_models and not needs_python and selection.is_small(module, rules)
+        choice = KernelChoice(
+            "native", 1, f"version {library.VERSION} of the C library", native=plan, is_small=is_small
+        )
         if sample is None or isinstance(self.config, NormalizedNetwork):
             return choice
         if mismatch := self._create_check(*sample).find_mismatch_with_pytorch(choice):

@@ -56,6 +56,7 @@ class KernelChoice:
     min_batched_clients : `vmap` leaves fewer clients than this to a plain loop.
     layers : the batch normalization and dropout of a model that trains in lanes on a GPU.
     native : the model's program, for the `native` kernel.
+    is_small : whether the `native` kernel trains a small model, for which a call costs more than a client's steps.
     """
 
     kernel: str
@@ -67,6 +68,12 @@ class KernelChoice:
     min_batched_clients: int = 1
     layers: LaneLayers | None = None
     native: NativePlan | None = None
+    is_small: bool = False
+
+    @property
+    def prefers_groups(self) -> bool:
+        """Whether clients train much faster together than one by one."""
+        return self.lane_size > 1 or self.is_small
 
     @property
     def updates_buffers(self) -> bool:

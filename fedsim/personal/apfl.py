@@ -7,8 +7,9 @@ and y = alpha v_i + (1 - alpha) w, all taken before the step and on the same bat
                        v_i <- v_i - lr alpha g_i(y)
     if adaptive        alpha <- alpha - lr <v_i - w, g_i(y)>, kept in [0, 1]
 
-The client sends the change of w, so the global model is bitwise identical to that of a run without APFL. The client is
-evaluated with y, where w is the server's current model. v_i and alpha take plain gradient steps with any optimizer.
+The client sends the change of w, so the global model is that of a run without APFL, and bitwise so if both have
+`client.kernel: torch`. The client is evaluated with y, where w is the server's current model. v_i and alpha take plain
+gradient steps with any optimizer.
 
 State: v_i, a whole model, and each client's alpha. y has its own buffers, such as batch statistics. The paper does not
 cover them; they are updated by a pass over the round's batches after training.

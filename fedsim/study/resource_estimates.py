@@ -211,7 +211,7 @@ def _list_async_training_ram_needs(experiment: Experiment) -> Iterator[ResourceR
     yield ResourceRequirement(
         "model versions", summary.max_model_versions * 4 * layout.num_param_and_buffer_elements, "ram", note
     )
-    if experiment.trainer.kernel_choice.lane_size > 1:
+    if experiment.trainer.kernel_choice.prefers_groups:
         note = f"{summary.max_jobs:,} jobs x {4 * layout.size:,} bytes {sampled}"
         yield ResourceRequirement("updates in flight", summary.max_jobs * 4 * layout.size, "ram", note)
 

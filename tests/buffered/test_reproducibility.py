@@ -12,6 +12,7 @@ import fedsim
 from fedsim.api import read
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
 from fedsim.engine.experiment import build_experiment
+from fedsim.clients.kernels.native.kernel import NativeKernel
 from fedsim.engine.run.run import execute_run
 from tests.engine.matrix import full_except
 
@@ -41,6 +42,7 @@ CASES = {
     "scaffold": {"strategy": {"name": "fedasync", "correction": {"name": "scaffold"}}},
     "fedstale_async": {"strategy": {"name": "fedstale_async", "memory_staleness": "hinge"}},
     "ace": {"strategy": {"name": "ace"}, "server": {"kind": "buffered", "concurrency": 16}},
+    "native": {"client": {"local_steps": 2}},
     "sequential": {"strategy": {"name": "fedbuff"}, "client": {"local_steps": 2, "lane": 1, "carry_batches": True}},
     "decay": {"strategy": {"name": "fedvarp"}, "client": {"local_steps": 2, "lr_decay": 0.9}},
     "fedprox": {"strategy": {"name": "fedprox", "server_optimizer": {"kind": "adam"}, "server_lr": 0.01}},
@@ -112,7 +114,7 @@ def test_ray_equals_serial(case, cluster, tmp_path):
     assert read_results(hosted) == read_results(fedsim.run(scenario, out=tmp_path / "serial"))
 
 
-@pytest.mark.parametrize("case", full_except(CASES, "ca2fl", "scaffold"))
+@pytest.mark.parametrize("case", full_except(CASES, "ca2fl", "scaffold", "native"))
 def test_resumed_run_equals_uninterrupted_run(case, tmp_path):
     scenario = ASYNCHRONOUS | CASES[case]
     fedsim.run(scenario | {"rounds": 5, "checkpoint": {"every": 5}}, out=tmp_path / "short")
@@ -135,14 +137,15 @@ def test_resume_after_interrupt_gives_identical_results(case, tmp_path):
     )
 
 
-def test_jobs_in_flight_are_batched_with_buffer_size_one(monkeypatch, tmp_path):
-    sizes, train = [], LaneKernel.train
+@pytest.mark.parametrize(("kernel", "kind"), [("torch", LaneKernel), ("auto", NativeKernel)])
+def test_jobs_in_flight_are_batched_with_buffer_size_one(kernel, kind, monkeypatch, tmp_path):
+    sizes, train = [], kind.train
 
     def count(self, params, clients, *args, **kwargs):
         sizes.append(len(clients))
         return train(self, params, clients, *args, **kwargs)
 
-    monkeypatch.setattr(LaneKernel, "train", count)
+    monkeypatch.setattr(kind, "train", count)
     scenario = ASYNCHRONOUS | {
         "rounds": 80,
         "server": {"kind": "buffered"},
@@ -150,7 +153,9 @@ def test_jobs_in_flight_are_batched_with_buffer_size_one(monkeypatch, tmp_path):
         "engine": {"kind": "serial", "nodes": 1},
     }
     scenario |= {"strategy": {"name": "fedbuff"}, "devices": {"jitter": 0.2}}
-    runs = [fedsim.run(scenario, out=tmp_path / str(lane), client__lane=lane) for lane in (1, "auto")]
+    runs = [
+        fedsim.run(scenario, out=tmp_path / str(lane), client__lane=lane, client__kernel=kernel) for lane in (1, "auto")
+    ]
     assert len(sizes) < 20 < 80 <= sum(sizes)
     with np.load(runs[0].folder / "params.npz") as alone, np.load(runs[1].folder / "params.npz") as together:
         for name in alone:

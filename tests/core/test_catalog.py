@@ -222,7 +222,7 @@ def test_new_module_is_discovered_validated_and_run(
 
 def test_new_model_without_convolutions_trains_in_batches(add: Add, tmp_path: Path) -> None:
     add(models, "squashed", MODEL)
-    run = fedsim.run({**SCENARIO, "model": {"name": "squashed"}}, out=tmp_path / "run")
+    run = fedsim.run({**SCENARIO, "model": {"name": "squashed"}}, out=tmp_path / "run", client__kernel="torch")
     assert run.status == "completed"
     assert "vmap" in str(run.summary["engine"]["training"])
 

@@ -53,9 +53,18 @@ def choose_kernels(scenario: Scenario, work: LocalTrainingConfig, device: str, *
     if work.kernel == "auto" and is_new and has_portable_build():
         return replace(work, kernel="torch")
     layers = tuple(hook.feature_layer for hook in hooks if hasattr(hook, "feature_layer"))
-    has_masks = any(overrides(hook, "mask_parameters") for hook in hooks)
-    acts_on_steps = any(getattr(part, "_acts_on_each_step", False) for part in (*hooks, scenario.personal))
-    return replace(work, feature_layers=layers, has_plain_steps=not (has_step_hooks or has_masks or acts_on_steps))
+    return replace(work, feature_layers=layers, has_plain_steps=not _acts_on_each_step(scenario, hooks))
+
+
+def _acts_on_each_step(scenario: Scenario, hooks: tuple[ClientHooks, ...]) -> bool:
+    attack = scenario.attack
+    # An attack without attackers must have the bits of no attack.
+    if attack is not None and attack.defines("poison_batch") and (attack.share or attack.clients):
+        return True
+    if any(overrides(hook, "mask_parameters", *STEP_METHODS) for hook in hooks):
+        return True
+    # These use `on_step` or `adaptive_lr`, which shows only when they train.
+    return any(getattr(part, "_acts_on_each_step", False) for part in (*hooks, scenario.personal))
 
 
 def find_custom_training(scenario: Scenario, recorded_scalars: RecordedScalars | None) -> CustomTrainingFactory | None:

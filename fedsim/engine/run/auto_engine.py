@@ -56,7 +56,8 @@ def choose_engine(
     unit, units = ("GPU", len(gpu.list_visible_gpus())) if on_gpu else ("core", count_usable_cores())
     hosts = min(find_host_limit(experiment, asked.hosts), asked.hosts if isinstance(asked.hosts, int) else units)
     if asked.hosts is None and not on_gpu and hosts > nodes:
-        busy = count_busy_hosts(experiment, experiment.trainer.kernel_choice.lane_size)
+        trainer = experiment.trainer
+        busy = count_busy_hosts(experiment, trainer.clients_per_call if trainer.kernel_choice.prefers_groups else 1)
         hosts = max(nodes, min(hosts, busy, count_hosts_that_fit_ram(experiment)))
     serial = replace(to_serial_engine(asked), nodes=nodes)
     processes = MultiprocessEngine(nodes=nodes, hosts=hosts, device=asked.device, deterministic=asked.deterministic)

@@ -240,7 +240,7 @@ def _describe_training(experiment: Experiment) -> dict[str, Any]:
     """Return the arguments of `WorkerPoolGrid` from which it places nodes and clients on hosts."""
     trainer = experiment.trainer
     # A model that trains one client at a time may run any code, so only the first round tells its speed.
-    example_s = UNKNOWN_EXAMPLE_S if trainer.kernel_choice.lane_size == 1 else 0.0
+    example_s = 0.0 if trainer.kernel_choice.prefers_groups else UNKNOWN_EXAMPLE_S
     return {
         "stateful": experiment.has_client_state,
         "count_examples": trainer.predict_examples_per_client,
