@@ -125,6 +125,14 @@ def read_preset(rule: Any) -> dict[str, Any]:
     return {name: value for name, value in _get_preset(rule).items() if not _has_own_option(rule, name)}
 
 
+def is_used_by_subclass(cls: type, name: str) -> bool:
+    """Return whether a user's code declares or reads an option, and so may give it a meaning of its own."""
+    members = (member for one in filter(_is_users, cls.__mro__) for member in vars(one).items())
+    # The methods that `dataclass` generates read every field.
+    written = (member for key, member in members if not key.startswith("__") or key == "__post_init__")
+    return _find_declaration(cls, name) is not None or any(mentions(member, name) for member in written)
+
+
 def _get_presets(cls: type) -> Mapping[str, Mapping[str, Any]]:
     return next((vars(one)["_presets"] for one in cls.__mro__ if not _is_users(one) and "_presets" in vars(one)), {})
 

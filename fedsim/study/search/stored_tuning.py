@@ -2,6 +2,7 @@
 
 Releases up to 0.6 used the pattern search, let each seed split off another test set, scored all methods by one metric,
 and tuned the rates of named settings. Release 0.5 also tuned every option that an entry wrote at its default.
+Releases up to 0.8 tuned options that have no effect.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from pathlib import Path
 
 from fedsim.analysis.cards.records import read_records
 from fedsim.analysis.tuning import TUNING_FILE
+from fedsim.core.behaviors import Behaviors
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.run_folder.metadata import METADATA_ERRORS
@@ -27,13 +29,19 @@ log = logging.getLogger(__name__)
 # The runs do not tell for good: a study may hold copies of older runs, and an old study gains new ones.
 NOTE_FILE = ".tuning.json"
 TUNING_FORMAT = VersionedFormat("tuning")
+_KNOWS_IDLE_OPTIONS = "knows_idle_options"
+"""A key that the notes of 0.7 and 0.8 lack. Like the current release, both wrote their own as null."""
 
 
 def _read_note(folder: Path) -> dict[str, str | None]:
     path = folder / NOTE_FILE
     with suppress(*METADATA_ERRORS):
         note = TUNING_FORMAT.upgrade(json.loads(path.read_bytes()), path)
-        return {"release": note["release"], "search": note["search"]}
+        release = note["release"]
+        if release is None and _KNOWS_IDLE_OPTIONS not in note:
+            runs = (*list_stored_runs(folder / TUNING_FOLDER), *list_stored_runs(folder))
+            release = "0.8" if any(run.metadata.behaviors.offers_balance for run in runs) else "0.7"
+        return {"release": release, "search": note["search"]}
     trials = list_stored_runs(folder / TUNING_FOLDER)
     # The trials may have been deleted to save space. With `across`, each setting's folder has their table.
     if not (trials or (folder / TUNING_FILE).exists() or any(folder.glob(f"*/{TUNING_FILE}"))):
@@ -46,7 +54,7 @@ def _read_note(folder: Path) -> dict[str, str | None]:
 
 
 def find_earlier_release(folder: Path, record_files: Iterable[Path] = ()) -> str | None:
-    """Return "0.5" or "0.6" if the tuning in a folder, or in a card's records, follows that release."""
+    """Return the earlier release that the tuning in a folder, or in a card's records, follows, if any."""
     if note := _read_note(folder):
         return note["release"]
     trials = (record for file in record_files for record in read_records(file).values() if record.trial is not None)
@@ -55,8 +63,9 @@ def find_earlier_release(folder: Path, record_files: Iterable[Path] = ()) -> str
 
 
 def continue_as(request: HyperparameterTuningOptions, release: str | None) -> HyperparameterTuningOptions:
-    """Return the request as an earlier release understood it, unless the user asks for the race."""
-    return request if request.search == "race" else replace(request, release=release)
+    """Return the request as an earlier release understood it, unless the user asks for a race that it lacked."""
+    is_new_search = request.search == "race" and not Behaviors.of_release(release).races_trials
+    return request if is_new_search else replace(request, release=release)
 
 
 def note_tuning(folder: Path, request: HyperparameterTuningOptions) -> None:
@@ -65,7 +74,7 @@ def note_tuning(folder: Path, request: HyperparameterTuningOptions) -> None:
     now = {"release": request.release, "search": "race" if request.races else "pattern"}
     if before and before != now:
         log.warning("%s: was tuned in another way before; trials and runs whose settings differ are trained", folder)
-    elif request.release is not None and request.search is None:
+    elif not Behaviors.of_release(request.release).races_trials and request.search is None:
         has_section = "" in request.locations
         log.warning(
             "%s: continues the tuning of release %s, with its search and its splits of the test set. To tune anew, "
@@ -75,4 +84,6 @@ def note_tuning(folder: Path, request: HyperparameterTuningOptions) -> None:
             ", or set `tune.search: race`" if has_section else "",
         )
     (folder / TUNING_FOLDER).mkdir(exist_ok=True)
-    atomic_write(folder / NOTE_FILE, json.dumps({KEY: TUNING_FORMAT.version, **now}).encode())
+    atomic_write(
+        folder / NOTE_FILE, json.dumps({KEY: TUNING_FORMAT.version, _KNOWS_IDLE_OPTIONS: True, **now}).encode()
+    )

@@ -26,6 +26,7 @@ from fedsim.scenario.loading import MAX_RUNS
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
 from fedsim.study.run_execution import PlannedRun
 from fedsim.study.search import pattern, race
+from fedsim.study.search.idle_options import explain_idle_option
 from fedsim.study.search.optimized_metric import remove_early_stopping_target
 from fedsim.study.search.pattern import Axis, Point, Scores, Space
 from fedsim.study.search.tuning_options import RATES, CandidateValues, HyperparameterTuningOptions
@@ -279,15 +280,16 @@ def free_default_options(
     An option at its default is tuned if the request can mean nothing else: it names the entry, or no other entry
     leaves the option free.
     """
+    behaviors = Behaviors.of_release(request.release)
 
     def is_free(label: str, key: str) -> bool:
         is_written = any(_are_scenario_keys_equal_or_nested(key, own) for own in written[label])
-        return not is_written and not _config_lacks_key(scenarios[label], key)
+        is_idle = explain_idle_option(scenarios[label], key, request.axes, behaviors) is not None
+        return not (is_written or is_idle or _config_lacks_key(scenarios[label], key))
 
     unclaimed = [key for key in request.axes if not any(is_free(label, key) for label in scenarios)]
     kept = {}
     for label, keys in written.items():
-        behaviors = Behaviors.of_release(request.release)
         named = [
             key for key in request.named_keys.get(label, ()) if behaviors.keeps_named_rates or key not in request.axes
         ]
@@ -326,6 +328,12 @@ def _choose_grids(
     for label, own in request.axes_by_label.items():
         extra = {key: values for key, values in own.items() if key not in request.axes}
         _reject_untunable_keys(request, extra, {label: scenarios[label]}, skip_reasons)
+    behaviors = Behaviors.of_release(request.release)
+    for label, wanted in grids.items():
+        for key in wanted:
+            if reason := explain_idle_option(scenarios[label], key, wanted, behaviors):
+                skip_reasons[label, key] = reason
+        grids[label] = {key: values for key, values in wanted.items() if (label, key) not in skip_reasons}
     return grids, skip_reasons
 
 

@@ -1,0 +1,62 @@
+"""Find the options on which tuning would waste its trials, because no value of theirs changes a method's training."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+
+from fedsim.compat.name_clashes import is_used_by_subclass, read_option
+from fedsim.compression.none import NoCompression
+from fedsim.core.behaviors import Behaviors
+from fedsim.core.config.key_aliases import replace_key_aliases
+from fedsim.scenario import Scenario
+from fedsim.scenario.checks.memory_warnings import find_ineffective_memory_options
+from fedsim.strategies.gossip import Gossip
+
+_MEMORY_SWITCHES = ("client.lr_decay", "client.schedule", "client.hooks", "uplink", "strategy.correction")
+
+IdleOption = tuple[str, tuple[str, ...], str]
+"""A key, the keys that can give it an effect, and why it has none."""
+
+
+def explain_idle_option(scenario: Scenario, key: str, tuned: Collection[str], behaviors: Behaviors) -> str | None:
+    """Return why a key has no effect, or None if it has one, or may get one from another of the `tuned` keys."""
+    # Gossip had no `cutoff` to tune before it had `balance`.
+    is_later = key == "strategy.cutoff" and isinstance(scenario.strategy, Gossip) and not behaviors.offers_balance
+    if not (behaviors.skips_idle_options or is_later):
+        return None
+    for idle, switches, reason in _list_idle_options(scenario, key.partition(".")[0]):
+        prefixes = tuple(f"{replace_key_aliases(switch)}." for switch in (*switches, "strategy.name"))
+        if idle == key and not any(f"{replace_key_aliases(other)}.".startswith(prefixes) for other in tuned):
+            return f"it has no effect, because {reason}"
+    return None
+
+
+def _list_idle_options(scenario: Scenario, section: str) -> Iterator[IdleOption]:
+    if section == "strategy":
+        rule = scenario.strategy.rule or scenario.strategy
+        path = "strategy" if rule is scenario.strategy else "strategy.inner"
+        for name, switches, reason in _list_idle_rule_options(rule):
+            if not any(is_used_by_subclass(type(rule), one) for one in (name, *switches)):
+                yield f"{path}.{name}", tuple(f"{path}.{switch}" for switch in switches), reason
+    elif section == "uplink" and isinstance(scenario.uplink, NoCompression):
+        yield "uplink.feedback", ("uplink.codec",), "the codec is none"
+    elif section == "memory":
+        # Only options that differ from their defaults are reported.
+        memory = replace(scenario.memory, of="gradient", dtype="float16")
+        for name, reason in find_ineffective_memory_options(replace(scenario, compare=(), memory=memory)):
+            yield f"memory.{name}", _MEMORY_SWITCHES, reason
+
+
+def _list_idle_rule_options(rule: object) -> Iterator[IdleOption]:
+    if isinstance(rule, Gossip):
+        if read_option(rule, "balance") == "none":
+            yield "cutoff", ("balance", "preset"), "`balance` is none"
+        if rule.correction == "none":
+            for name in ("target", "tensors"):
+                yield name, ("correction", "preset"), "`correction` is none"
+    elif getattr(rule, "normalise", "inverse_probability") != "inverse_probability":
+        for name in ("probabilities", "cutoff"):
+            yield name, ("normalise",), "the rule does not divide by probabilities"
+    elif getattr(rule, "probabilities", "estimated") != "estimated":
+        yield "cutoff", ("probabilities",), "the probabilities are not estimated"
