@@ -66,6 +66,16 @@ def test_redirected_output_has_a_line_for_every_evaluation() -> None:
     assert re.search(r"10/100 +cohort 7 +train loss 0\.1 +test loss 0\.5 +test accuracy 0\.8750", text)
 
 
+def test_redirected_output_has_one_line_for_a_slow_evaluated_round() -> None:
+    events = [START, done(9, 2), done(10, 4), evaluated(10, 5), done(100, 7), evaluated(100, 8)]
+    file = io.StringIO()
+    sink = ConsoleSink(Console(file=file))
+    sink.evaluate_every = 10
+    for event in events:
+        sink.write([event])
+    assert rounds(file.getvalue()) == rounds(render(events, batch=len(events))) == [9, 10, 100]
+
+
 def test_redirected_output_has_no_control_codes_or_wrapping() -> None:
     text = render([START, done(1, 0.1), evaluated(1, 0.2), done(2, 1.5), ended()], width=20)
     assert "\x1b" not in text

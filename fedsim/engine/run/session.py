@@ -150,6 +150,8 @@ class RunSession:
         self.device: str = get_requested_device(self.scenario.engine)
         """The requested device; once the hosts have started, `cpu` or the model names of their GPUs."""
         for sink in sinks:
+            if isinstance(sink, ConsoleSink):
+                sink.evaluate_every = self.scenario.evaluate.every
             if isinstance(sink, ConsoleSink) and experiment.task is not None:
                 sink.add_note(experiment.task_choice.describe(), style="")
                 sink.is_global_model_untrained = experiment.is_global_model_untrained

@@ -66,6 +66,8 @@ class ConsoleSink(Sink):
     interval_s = 0.1
     is_global_model_untrained = False
     """Whether the progress line shows the scores of the personal models instead of the global model's."""
+    evaluate_every: int | None = None
+    """The rounds between evaluations, if known. In a log, such a round waits for its scores."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -86,6 +88,7 @@ class ConsoleSink(Sink):
 
     def write(self, events: Sequence[Event]) -> None:
         """Print a batch of events. On a terminal, the progress line is updated once per batch."""
+        evaluated = {event.round for event in events if isinstance(event, Evaluated)}
         for event in events:
             match event:
                 case RunStarted():
@@ -94,7 +97,7 @@ class ConsoleSink(Sink):
                     for note, style in self._notes:
                         self._print_line(note, style)
                 case RoundDone():
-                    self._handle_round_done(event)
+                    self._handle_round_done(event, event.round in evaluated or self._is_evaluation_due(event.round))
                 case Evaluated():
                     self._handle_evaluation(event)
                 # The summary prints a doubt beside its number.
@@ -113,12 +116,17 @@ class ConsoleSink(Sink):
         """Erase the progress line from the terminal."""
         self._erase_progress()
 
-    def _handle_round_done(self, event: RoundDone) -> None:
+    def _is_evaluation_due(self, round: int) -> bool:
+        if self.evaluate_every is None or self._start is None:
+            return False
+        return round % self.evaluate_every == 0 or round == self._start.rounds
+
+    def _handle_round_done(self, event: RoundDone, is_evaluated: bool) -> None:
         self._trained[event.round] = self._latest = event.values
         while len(self._trained) > MAX_PENDING_ROUNDS:
             del self._trained[next(iter(self._trained))]
         self._round_times = [*self._round_times[:1], (event.round, event.wall_time)]
-        if not self._is_terminal and event.wall_time - self._printed[1] >= 1.0:
+        if not (self._is_terminal or is_evaluated) and event.wall_time - self._printed[1] >= 1.0:
             self._print_round_metrics(event, event.values)
 
     def _handle_evaluation(self, event: Evaluated) -> None:
