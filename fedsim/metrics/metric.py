@@ -126,6 +126,7 @@ GROUPS_BY_MODEL_KIND: Mapping[str, tuple[str, ...]] = {
 """The keys of `CLIENT_GROUPS` that are reported for each kind of model: global, personal or last trained."""
 
 CLUSTERS: Facts = ("clusters",)
+_TENTH_LABELS = {1: "rarest tenth", 10: "most present tenth"}
 _BY_DECILE = "mean over the clients in decile {} of the participation probability (decile 1 takes part least often)"
 _COUNT_UNITS = frozenset({"clients", "nodes", "messages", "bytes", "0/1", "round"})
 
@@ -295,9 +296,10 @@ def _define_client_summary_metrics(
             metric = define(f"{base_name}_{key}", meaning=f"{text}: {statistic}", title=label, shown_in=outputs)
             statistics.append(replace(metric, better="lower", signed=False) if key == "sd" else metric)
         when: Facts = ("deciles",) if fact == "own" else (fact, "deciles")
-        subgroups += [
-            define(f"{base_name}_p{k}", meaning=f"{text}: {_BY_DECILE.format(k)}", when=when) for k in range(1, 11)
-        ]
+        for k in range(1, 11):
+            label = f"{title}, {_TENTH_LABELS.get(k, f'tenth {k} by presence')}"
+            meaning = f"{text}: {_BY_DECILE.format(k)}"
+            subgroups.append(define(f"{base_name}_p{k}", meaning=meaning, when=when, title=label))
         for key in GROUPS_BY_MODEL_KIND[prefix]:
             when = (fact, "held_out") if key == "held_out" else (fact,)
             meaning = f"{text}: mean over the clients that {CLIENT_GROUPS[key]}"
