@@ -46,7 +46,7 @@ def is_tuned(strategy, axes, release=None):
         (CUTOFF, {"name": "fedstale", "probabilities": [0.5] * 3}, {"name": Own}),
         (CUTOFF, {"name": Plain}, {"name": Reads}),
         ({"strategy.target": ("all", "neighbours")}, "gossip", {"name": "gossip", "preset": "churn"}),
-        ({"memory.dtype": ("float32", "float16")}, "fedavg", "mifa"),
+        ({"memory.dtype": ("float32", "bfloat16")}, "fedavg", "mifa"),
     ],
 )
 def test_an_option_is_tuned_only_where_it_has_an_effect(axes, idle, active):

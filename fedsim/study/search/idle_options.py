@@ -43,7 +43,7 @@ def _list_idle_options(scenario: Scenario, section: str) -> Iterator[IdleOption]
         yield "uplink.feedback", ("uplink.codec",), "the codec is none"
     elif section == "memory":
         # Only options that differ from their defaults are reported.
-        memory = replace(scenario.memory, of="gradient", dtype="float16")
+        memory = replace(scenario.memory, of="gradient", dtype="bfloat16")
         for name, reason in find_ineffective_memory_options(replace(scenario, compare=(), memory=memory)):
             yield f"memory.{name}", _MEMORY_SWITCHES, reason
 
