@@ -12,6 +12,7 @@ import pytest
 import fedsim
 from fedsim.cli import main
 from fedsim.scenario import load
+from tests.docs.pasted_output import find_wrong_lines
 from tests.docs.test_pages import ROOT, read_code_blocks
 
 TROUBLESHOOTING = ROOT / "docs" / "how-to" / "troubleshooting.md"
@@ -26,6 +27,8 @@ NAMED_FILE = re.compile(
     r"`(\w+\.(?:py|yaml))`(?:[^\n]|\n(?!\n))*:\n\n```(?:python|yaml)\n(.*?)^```", re.MULTILINE | re.DOTALL
 )
 """A code block that follows a paragraph with a file name, such as "Save this as `mine.yaml`:"."""
+SHORTENED = {command: ["--parallel", "1", "--set", "rounds=4"] for command in ("compare", "sweep")}
+"""Short runs in this process are enough to check these commands, and the words of their output."""
 GUIDES = [
     "quickstart",
     "how-to/checkpoint-and-resume",
@@ -67,19 +70,23 @@ def _empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("guide", [*GUIDES, *FURTHER_GUIDES])
-def test_guide_commands_succeed(guide: str) -> None:
+def test_guide_commands_print_what_the_guide_shows(guide: str, capfd: pytest.CaptureFixture[str], caplog) -> None:
     page = ROOT / "docs" / f"{guide}.md"
     for name, text in NAMED_FILE.findall(page.read_text()):
         Path(name).write_text(text)
-    lines = [line for text in read_code_blocks(page, "sh") for line in text.splitlines()]
-    # Other tests run the scenarios of the repository.
-    commands = [line for line in lines if line.startswith("fedsim ") and "scenarios/" not in line]
-    assert commands
-    for command in commands:
-        arguments = shlex.split(command, comments=True)[1:]
-        if arguments[0] in ("compare", "sweep"):  # Short runs in this process are enough to check the command.
-            arguments += ["--parallel", "1", "--set", "rounds=4"]
-        assert main(arguments) == 0, command
+    printed, commands = "", []
+    for language, block in re.findall(r"^```(sh|python|text)\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE):
+        if language != "text":
+            # Other tests run the scenarios of the repository.
+            lines = [line for line in block.splitlines() if line.startswith("fedsim ") and "scenarios/" not in line]
+            commands = [shlex.split(line, comments=True)[1:] for line in lines]
+            for arguments in commands:
+                assert main(arguments + SHORTENED.get(arguments[0], [])) == 0, arguments
+            printed += "".join(capfd.readouterr())
+        elif commands and not block.startswith("python "):
+            is_whole = not any(arguments[0] in SHORTENED for arguments in commands)
+            assert [*find_wrong_lines(block, printed + caplog.text, compares_numbers=is_whole)] == []
+    assert printed
     if guide == "quickstart":
         exec(read_code_blocks(page, "python")[0], {})
     if guide.endswith("privacy"):
