@@ -26,6 +26,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.key_aliases import replace_key_aliases
+from fedsim.core.wording import count_noun
 from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric
 from fedsim.models.lora import find_lora
 from fedsim.run_folder.discovery import TUNING_FOLDER
@@ -364,7 +365,7 @@ def _tune(parts: Sequence[_SettingPlan], runner: StudyRunner, last: int, on_resu
             note = f", {len(reused)} of them finished before" if reused else ""
             if runner.progress is None and (selected := [*reused, *jobs]):
                 keys = dict.fromkeys(key for index in jobs or reused for key in runs[index].trial or ())
-                runner.report(f"tuning {', '.join(keys)}: {len(selected)} runs{note}")
+                runner.report(f"tuning {', '.join(keys)}: {count_noun(len(selected), 'run')}{note}")
 
         def record(index: int, outcome: RunResult) -> None:
             run = runs[index]

@@ -35,6 +35,7 @@ from fedsim.analysis.results.run_set import (
 )
 from fedsim.analysis.results.variance import is_estimate
 from fedsim.core import ScenarioError
+from fedsim.core.wording import count_noun
 from fedsim.metrics.client_scores import SHARED_TEST_SET
 from fedsim.metrics.declarations import read_declaration
 from fedsim.run_folder.state import MISSING
@@ -207,7 +208,7 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
     baseline = _compare_rivals(table, groups)
     table.notes.extend(_describe_table(table, expected, baseline))
     if repeats := sum(len(groups[place]) - len(seeds) for place, seeds in picked.items()):
-        table.notes.append(f"Left out: {repeats} runs that repeat a seed.")
+        table.notes.append(f"Left out: {count_noun(repeats, 'run')} with a repeated seed.")
     table.notes.extend(runs.describe_earlier_runs(keys))
     table.notes.extend(list_caveats(table.settings, *(measure.metric for measure in measures), GENERAL))
     return table

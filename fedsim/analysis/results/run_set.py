@@ -33,6 +33,7 @@ from fedsim.analysis.results.variance import (
 from fedsim.analysis.run_result import SUCCESS_STATUSES
 from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
+from fedsim.core.wording import count_noun
 from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES, SHARED_TEST_SET
 from fedsim.metrics.declarations import read_declaration
 from fedsim.metrics.doubts import NOTICE_KINDS, UNPLANNED_FAILURES, get_subject
@@ -420,10 +421,12 @@ class RunSet:
                 count += len(runs) - len(kept[place])
                 keys_that_differ |= dict.fromkeys(list_differing_keys(runs))
         included = sum(bool(run.entry and not run.entry.is_current) for runs in kept.values() for run in runs)
-        notes = [f"Left out: {count} runs of earlier calls, which differ in {', '.join(keys_that_differ)}."] * bool(
-            count
+        notes = [
+            f"Left out: {count_noun(count, 'run')} of earlier calls, which differ in {', '.join(keys_that_differ)}."
+        ] * bool(count)
+        return notes + [f"Included: {count_noun(included, 'run')} of earlier calls in the same folder."] * bool(
+            included
         )
-        return notes + [f"Included: {included} runs of earlier calls in the same folder."] * bool(included)
 
     def find_separating_keys(self, shown: Sequence[str]) -> list[str]:
         """Return few further keys, such that runs with equal values of all keys differ only in the seed."""

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from fedsim.cli.options import RunsArgument, StoreOption
+from fedsim.core.wording import count_noun
 
 
 def export(
@@ -45,4 +46,6 @@ def export(
         if problems:
             raise ScenarioError("\n".join(problems))
     atomic_write(out, render_csv(frame).encode() if kind == "csv" else frame.to_parquet(index=False))
-    typer.echo(f"{len(frame)} {'clients' if clients else 'values'} of {frame['run'].nunique()} runs in {out}")
+    typer.echo(
+        f"{len(frame)} {'clients' if clients else 'values'} of {count_noun(frame['run'].nunique(), 'run')} in {out}"
+    )

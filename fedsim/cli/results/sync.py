@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fedsim.core.errors import ScenarioError
+from fedsim.core.wording import count_noun
 
 if TYPE_CHECKING:
     from fedsim.metrics.service_client import ServiceClient
@@ -60,7 +61,9 @@ def sync(
         f"sent {counts['rounds']} rounds"
     )
     if counts["failed"]:
-        raise ScenarioError(f"{counts['failed']} of {total} runs did not arrive whole; the causes are listed above")
+        raise ScenarioError(
+            f"{counts['failed']} of {count_noun(total, 'run')} did not arrive whole; the causes are listed above"
+        )
 
 
 def _check_service(client: ServiceClient) -> None:
