@@ -38,7 +38,7 @@ _TEXT_FORMATS = {
     **dict.fromkeys(("%d%b%Y", "%d%b%y", "%b %d %X"), _USUAL),
     **{mark.join(("%y", "%m", "%d")): _RARE for mark in "/-. "},
     **dict.fromkeys(("%d%m%Y", "%m%d%Y", "%y%m%d", "%d%m%y", "%m%d%y"), _RARE),
-    **dict.fromkeys(("%m.%d.%Y", "%m.%d.%y", "%Y-%d-%m"), _UNLIKELY),
+    **dict.fromkeys(("%m.%d.%Y", "%m.%d.%y", "%y%b%d", "%Y-%d-%m"), _UNLIKELY),
     **{mark.join(("%y", "%b", "%d")): _UNLIKELY for mark in "/-. "},
 }
 _DIGIT_CLOCKS = ("", "%H", "%H%M", "%H%M%S")
@@ -135,12 +135,12 @@ def list_readings(cells: Any) -> list[Vector]:
     return [column.read(format).values for format in column.list_formats()]
 
 
-def find_jump_back(times: Vector, owners: npt.NDArray[Any] | None, length: float) -> int | None:
-    """Return a row at which times that are mostly in order go back by more than `length`, or None."""
+def find_jump_back(times: Vector, owners: npt.NDArray[Any] | None, length: float, share: float = 0.2) -> int | None:
+    """Return a row at which the times go back by more than `length`, if less than a `share` of the steps go back."""
     steps, rows = _list_steps(times, owners)
     # The latest row may come first. A shuffled file jumps all the time, and gives no evidence.
     for forward in (steps, -steps):
-        if np.count_nonzero(forward < 0) < np.count_nonzero(steps) / 5 and forward.min() < -length:
+        if np.count_nonzero(forward < 0) < share * np.count_nonzero(steps) and forward.min() < -length:
             return int(rows[forward.argmin()])
     return None
 

@@ -33,6 +33,8 @@ _PARTS = {
 """The names of columns that hold one part of a time."""
 _FORMAT_KEY = "data.time_format"
 _KEEP_ORDER = "replace `data.time` with `data.split_by: time` if the earliest row comes first"
+_MAX_SHARE_OF_FALLS = 0.35
+"""Weekly dates such as 27.06 fall in a quarter of their steps as numbers, and shuffled rows in half."""
 _SAMPLE_ROWS = 5000
 _SAMPLE_COLUMNS = 20
 
@@ -57,7 +59,8 @@ def read_times(
         raise TimeError(f"{error}; `data.time` may list several columns, or {_KEEP_ORDER}") from None
     # Times without a year may start again, as 235959, a day of the year or a clock of twelve hours do.
     is_unchecked = format is None and times.warning is None and "%y" not in times.format.lower()
-    if is_unchecked and (row := find_jump_back(times.values, recordings, float(np.ptp(times.values)) / 2)) is not None:
+    half = float(np.ptp(times.values)) / 2
+    if is_unchecked and (row := find_jump_back(times.values, recordings, half, _MAX_SHARE_OF_FALLS)) is not None:
         problem = f"the times jump back at {quote_time(columns, row)} in {describe_row(row)}, so sorting moves rows"
         advice = f"confirm this with `{_FORMAT_KEY}: {times.format!r}`, give the right format there, or {_KEEP_ORDER}"
         return times.values, f"{problem}; {advice}"
