@@ -162,9 +162,12 @@ def fit_sine_availability(available: AvailabilityMatrix) -> FittedParticipationP
     periods = np.arange(3, len(share) // 2 + 1)
     if not periods.size:
         raise ScenarioError(f"--kind sine: {len(share)} rounds are too few; the fit needs two full periods")
-    spectrum = np.abs(np.fft.rfft(share - share.mean(), 16 * len(share)))
+    # A fleet that grows would otherwise get the longest period.
+    places = np.linspace(-1, 1, len(share))
+    rhythm = share - np.polyval(np.polyfit(places, share, 2), places)
+    spectrum = np.abs(np.fft.rfft(rhythm, 16 * len(share)))
     likeliest = periods[np.argsort(-spectrum[np.rint(16 * len(share) / periods).astype(int)])[:200]]
-    period = min(likeliest.tolist(), key=lambda period: _fit_sine_wave(share, period)[0])
+    period = min(likeliest.tolist(), key=lambda period: _fit_sine_wave(rhythm, period)[0])
     squares, swing, level = _fit_sine_wave(share, period)
     if swing < 1e-9:
         raise ScenarioError("--kind sine: equally many clients are available in all rounds; try --kind markov")

@@ -62,8 +62,11 @@ class ArrowColumn(TextColumn):
 
     def factorize(self) -> tuple[list[str], Ints]:
         if self._factorized is None:
-            encoded = self._array.dictionary_encode().combine_chunks()
-            self._factorized = encoded.dictionary.to_pylist(), encoded.indices.to_numpy().astype(np.int64)
+            # The chunks share one dictionary, which `combine_chunks` would compare with itself for each of them.
+            encoded = self._array.dictionary_encode()
+            chunks = encoded.chunks or [encoded.combine_chunks()]
+            codes = np.concatenate([chunk.indices.to_numpy() for chunk in chunks], dtype=np.int64)
+            self._factorized = chunks[-1].dictionary.to_pylist(), codes
         return self._factorized
 
     def get_first_bytes(self) -> npt.NDArray[np.uint8]:

@@ -140,7 +140,10 @@ def read_cells(
     rows.skipped[skipped_rows.ABOVE] += [line for line, row in above if not is_blank_row(row)]
 
     if candidate.delimiter is not None and keeps_text_rows:
-        _read_delimited_rows(cells, _locate_body(path, header, candidate, sample, dialect), rows)
+        body = _locate_body(path, header, candidate, sample, dialect)
+        # The candidate holds a second copy of the text.
+        del candidate
+        _read_delimited_rows(cells, body, rows)
     else:
         records: Iterable[Record] = islice(candidate.records(), header.start, None)
         if candidate.worksheet:

@@ -13,6 +13,7 @@ participation:
   assign: random  # Each seed deals the vans to the clients,
   offset_s: random  # and starts at another time.
   dropouts: true  # A van that leaves during a round does not reply.
+server: {average_rounds: 48}  # The result is an average over about one day of models.
 evaluate: {every: 20}
 compare:
   - fedavg

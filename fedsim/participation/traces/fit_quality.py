@@ -34,8 +34,8 @@ def list_misfits(available: Mask, samples: Sequence[Mask]) -> Iterator[str]:
     fitted = np.array([_correlate(sample) for sample in samples])
     excess = np.abs(own - fitted.mean(axis=0)) - 4 * np.sqrt(fitted.var(axis=0).mean())
     if excess[lag := int(excess.argmax())] > 0.1:
-        values_text = f"{own[lag]:.2f} in the trace, and {fitted[:, lag].mean():.2f} in the fit"
-        yield f"the correlation of a client's presence with that {lag:,} rounds later is {values_text}"
+        values_text = f"{own[lag]:.2f} in the trace, and {fitted[:, lag].mean():z.2f} in the fit"
+        yield f"the autocorrelation at lag {lag:,} is {values_text}"
 
 
 def _measure(available: Mask) -> dict[str, tuple[float, float]]:

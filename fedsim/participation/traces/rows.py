@@ -127,7 +127,7 @@ class _Reader:
         written, codes = self.cells.require_values(self.roles["client"]).factorize()
         labels = list(map(strip_and_normalize_unicode, written))
         # A random deal must not depend on the order of the rows. Shorter names come first, so 2 precedes 10.
-        names = tuple(sorted(set(labels), key=lambda name: (len(name), name)))
+        names = tuple(sorted(sorted(set(labels)), key=len))
         positions = {name: position for position, name in enumerate(names)}
         devices = np.array([positions[label] for label in labels], np.int64)[codes]
         if not names[0]:

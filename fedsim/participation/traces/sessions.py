@@ -93,8 +93,8 @@ def merge_availability_windows(clients: Ids, start: Vector, end: Vector) -> Rows
     order = _order_rows(clients, start)
     clients, start, end = clients[order], start[order], end[order]
     # A device is online while more sessions have begun than ended, so it does not matter which end is whose.
-    end = end[_order_rows(clients, end)]
     opens = _mark_changes(clients)
+    end = _sort_within_runs(opens, end)
     opens[1:] |= start[1:] > end[:-1]
     return clients[opens], start[opens], end[np.roll(opens, -1)]
 
@@ -108,6 +108,15 @@ def pair_changes(devices: Ids, times: Vector, is_online: Mask, last_s: float) ->
     devices, times = devices[kept], times[kept]
     ends = np.roll(np.where(_mark_changes(devices), last_s, times), -1)
     return (devices, times, ends), is_online[kept]
+
+
+def _sort_within_runs(is_first: Mask, values: Vector) -> Vector:
+    values = values.copy()
+    bounds = np.append(np.flatnonzero(is_first), len(values))
+    falls = np.flatnonzero((values[1:] < values[:-1]) & ~is_first[1:])
+    for run in np.unique(bounds.searchsorted(falls, "right")).tolist():
+        values[bounds[run - 1] : bounds[run]].sort()
+    return values
 
 
 def _mark_changes(values: Ids | Vector) -> Mask:
