@@ -15,6 +15,7 @@ from fedsim.scenario import Scenario, find_warnings, from_dict, load, override
 from fedsim.scenario.keywords import KEYWORD_SHORTHANDS as KEYWORD_SHORTHANDS
 from fedsim.scenario.keywords import to_dotted_overrides as to_dotted_overrides
 from fedsim.scenario.loading import load_for_single_run
+from fedsim.system.garbage_collection import freeing_finished_runs
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -122,7 +123,7 @@ def run(
     for warning in find_warnings(scenario, single_run=True):
         log.warning("%s", warning)
     folder = None if out is None else os.fspath(out)
-    with prestart_fork_server(scenario) as fork_server:
+    with freeing_finished_runs(), prestart_fork_server(scenario) as fork_server:
         from fedsim.engine.run.run import execute_run
         from fedsim.metrics.sinks.console import ConsoleSink
 
@@ -258,19 +259,20 @@ def compare(
         variants, changes = add_personalization_variants(source, variants, personalization, changes)
     section, grid = _split_tuning(tune)
     scenario = load_scenario_with_strategies(source, variants, [*section, *changes])
-    return run_all(
-        scenario,
-        seeds=choose_seeds(scenario, seeds),
-        out=None if out is None else os.fspath(out),
-        baseline=baseline,
-        target=None if target is None else parse_target_metric_value(target),
-        last=last,
-        tune=read_tuning_request(scenario, grid, tune_seeds, tune_metric),
-        overwrite=overwrite,
-        parallel=parallel,
-        lanes=lanes,
-        on_result=_print_run if verbose else None,
-    )
+    with freeing_finished_runs():
+        return run_all(
+            scenario,
+            seeds=choose_seeds(scenario, seeds),
+            out=None if out is None else os.fspath(out),
+            baseline=baseline,
+            target=None if target is None else parse_target_metric_value(target),
+            last=last,
+            tune=read_tuning_request(scenario, grid, tune_seeds, tune_metric),
+            overwrite=overwrite,
+            parallel=parallel,
+            lanes=lanes,
+            on_result=_print_run if verbose else None,
+        )
 
 
 def explain(
@@ -325,18 +327,19 @@ def explain(
 
     section, grid = _split_tuning(tune)
     scenario = load_scenario_with_strategies(source, strategies, [*section, *to_dotted_overrides(overrides)])
-    return run_all(
-        scenario,
-        choose_seeds(scenario, seeds),
-        full=full,
-        metric=metric,
-        last=last,
-        tune=read_tuning_request(scenario, grid),
-        out=None if out is None else os.fspath(out),
-        overwrite=overwrite,
-        parallel=parallel,
-        lanes=lanes,
-    )
+    with freeing_finished_runs():
+        return run_all(
+            scenario,
+            choose_seeds(scenario, seeds),
+            full=full,
+            metric=metric,
+            last=last,
+            tune=read_tuning_request(scenario, grid),
+            out=None if out is None else os.fspath(out),
+            overwrite=overwrite,
+            parallel=parallel,
+            lanes=lanes,
+        )
 
 
 def _split_tuning(
@@ -398,9 +401,10 @@ def sweep(
     from fedsim.study.sweep import sweep as run_all
 
     folder = None if out is None else os.fspath(out)
-    return run_all(
-        source, to_dotted_overrides(overrides), out=folder, parallel=parallel, lanes=lanes, overwrite=overwrite
-    )
+    with freeing_finished_runs():
+        return run_all(
+            source, to_dotted_overrides(overrides), out=folder, parallel=parallel, lanes=lanes, overwrite=overwrite
+        )
 
 
 def phase(
@@ -467,20 +471,21 @@ def phase(
     columns, rows = parse_grid_size(grid)
     x_axis, y_axis = build_phase_diagram_axis("x", x, columns), build_phase_diagram_axis("y", y, rows)
     scenario = load_phase_scenario(source, family, to_dotted_overrides(overrides))
-    return run_all(
-        scenario,
-        x_axis,
-        y_axis,
-        seeds=resolve_seeds(seeds, scenario.seed),
-        updates=updates,
-        probes=probes,
-        trials=trials,
-        out=None if out is None else os.fspath(out),
-        parallel=parallel,
-        lanes=lanes,
-        overwrite=overwrite,
-        on_progress=print if verbose else None,
-    )
+    with freeing_finished_runs():
+        return run_all(
+            scenario,
+            x_axis,
+            y_axis,
+            seeds=resolve_seeds(seeds, scenario.seed),
+            updates=updates,
+            probes=probes,
+            trials=trials,
+            out=None if out is None else os.fspath(out),
+            parallel=parallel,
+            lanes=lanes,
+            overwrite=overwrite,
+            on_progress=print if verbose else None,
+        )
 
 
 def resume(
@@ -525,7 +530,7 @@ def resume(
     from fedsim.scenario.loading import use_python_objects_as_plugins
 
     options = to_dotted_overrides(objects)
-    with use_python_objects_as_plugins(options):
+    with freeing_finished_runs(), use_python_objects_as_plugins(options):
         return continue_run(
             resolve_run_folder(os.fspath(folder), out), rounds=rounds, strict=strict, repeated_overrides=options
         )
@@ -574,7 +579,7 @@ def branch(
     from fedsim.scenario.loading import use_python_objects_as_plugins
 
     options = to_dotted_overrides(overrides)
-    with use_python_objects_as_plugins(options):
+    with freeing_finished_runs(), use_python_objects_as_plugins(options):
         return execute_branch(
             os.fspath(folder),
             options,

@@ -33,11 +33,8 @@ class JointRunTrainer:
         self._waiting: dict[int, PendingRound] = {}
         self._batcher = MultiLaneTrainer()
 
-    def run_all(self, queue: deque[tuple[int, Suspendable[RunResult]]], budget_bytes: int) -> int:
-        """Take as many runs from the queue as RAM and the limit of open files allow, and train them to their ends.
-
-        Returns the number of bytes of RAM that these runs used.
-        """
+    def run_all(self, queue: deque[tuple[int, Suspendable[RunResult]]], budget_bytes: int) -> None:
+        """Take as many runs from the queue as RAM and the limit of open files allow, and train them to their ends."""
         footprints: dict[int, int] = {}
         max_runs = max(1, count_unused_descriptors() // FILES_PER_RUN)
         try:
@@ -55,7 +52,6 @@ class JointRunTrainer:
         except BrokenPipeError:  # The parent process has stopped reading results.
             self._stop_unfinished_runs(Stopped(SIGTERM))
             raise
-        return sum(footprints.values())
 
     def _resume_paused_run(self, number: int, step: ResumeRun) -> None:
         """Let one of several jointly trained runs continue until its clients must train again, or until the run ends.

@@ -21,7 +21,7 @@ from fedsim.scenario.sections import requires_deterministic_gpu_kernels
 from fedsim.strategies.gossip import Gossip
 from fedsim.study.forking import count_worker_processes
 from fedsim.study.run_execution import resolve_local_device
-from fedsim.system.garbage_collection import UncollectedBytesCounter
+from fedsim.system.garbage_collection import free_finished_runs
 
 MAX_RUNS_PER_GROUP = 64
 """The maximum number of runs that train together. This many are enough to fill the batches."""
@@ -29,8 +29,6 @@ MEMORY_BUDGET_BYTES = 512 << 20
 """The memory budget for the active runs of a process. Further runs of the group wait until these have finished."""
 GROUPS_PER_PROCESS = 3
 """The approximate number of run groups per process. Several groups balance the load, as their durations are unknown."""
-_GARBAGE = UncollectedBytesCounter()
-"""Tracks the memory that finished runs in this process may still hold."""
 ResultCallback = Callable[[int, RunResult], None]
 
 
@@ -136,5 +134,5 @@ def execute_runs_in_shared_batches(runs: Mapping[int, Suspendable[RunResult]], o
 
     queue = deque(runs.items())
     while queue:
-        _GARBAGE.collect_if_above_byte_limit(MEMORY_BUDGET_BYTES // 4)
-        _GARBAGE.nbytes += JointRunTrainer(on_result).run_all(queue, MEMORY_BUDGET_BYTES)
+        free_finished_runs()
+        JointRunTrainer(on_result).run_all(queue, MEMORY_BUDGET_BYTES)

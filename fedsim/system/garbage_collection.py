@@ -54,6 +54,26 @@ class UncollectedBytesCounter:
             self.nbytes = 0
 
 
+FINISHED_RUNS = UncollectedBytesCounter()
+"""A run's parts refer to each other, as do those of `torch.fx` and often a user's. Python counts objects and not bytes,
+so it would keep the data of many finished runs."""
+MAX_UNCOLLECTED_BYTES = 64 << 20
+"""Finished runs may hold so much RAM, because a collection takes longer than a small run."""
+
+
+def free_finished_runs() -> None:
+    """Free the memory of the runs that have ended, unless it is little."""
+    FINISHED_RUNS.collect_if_above_byte_limit(MAX_UNCOLLECTED_BYTES)
+
+
+@contextmanager
+def freeing_finished_runs() -> Iterator[None]:
+    """Free the runs that end inside the block. An error still refers to its run, so the next block frees that one."""
+    free_finished_runs()
+    yield
+    free_finished_runs()
+
+
 def skip_garbage_collection_at_exit() -> None:
     """Skip Python's final garbage collections, so that a process that is about to exit ends sooner.
 

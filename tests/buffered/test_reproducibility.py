@@ -11,8 +11,8 @@ import pytest
 import fedsim
 from fedsim.api import read
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
-from fedsim.engine.experiment import build_experiment
 from fedsim.clients.kernels.native.kernel import NativeKernel
+from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.run import execute_run
 from tests.engine.matrix import full_except
 

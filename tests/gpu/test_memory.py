@@ -70,6 +70,14 @@ def test_an_automatic_lane_stays_within_lane_bytes(client, model, data, lane_byt
     assert lane_bytes / 3 < used <= lane_bytes
 
 
+@pytest.mark.parametrize("strategy", ["fedvarp", "gossip"])
+def test_a_finished_run_frees_the_gpu(strategy):
+    gc.collect()
+    before = simulated_cuda.counts()["live"]
+    run(scenario(strategy={"name": strategy}, rounds=1))
+    assert simulated_cuda.counts()["live"] <= before
+
+
 def test_the_default_lane_follows_the_size_of_the_gpu(monkeypatch):
     monkeypatch.setenv("SIMULATED_CUDA_BYTES", str(4 << 30))
     assert re.search(rf"\b{2 << 30}\b", run(scenario())["engine"]["training"])

@@ -42,6 +42,7 @@ from fedsim.scenario import AutoEngine, FlowerEngine, MultiprocessEngine, RayEng
 from fedsim.scenario.sections import DEFAULT_HOSTS, get_requested_device
 from fedsim.server.base import ServerStrategy
 from fedsim.server.strategy import RuleStrategy
+from fedsim.system.garbage_collection import FINISHED_RUNS, MAX_UNCOLLECTED_BYTES
 from fedsim.system.process_resources import count_usable_cores
 
 if TYPE_CHECKING:
@@ -84,18 +85,34 @@ def open_training_backend(
     if isinstance(engine, AutoEngine):
         engine, reason = choose_engine(experiment, engine)
         log.info("engine: %s", reason)
-    with _open_engine_backend(
-        experiment, engine, folder, ray, notice or ignore_status_message, flower, fork_server
-    ) as grid:
+    footprint = estimate_memory_footprint(experiment, state_estimate)
+    with (
+        _counting_as_garbage(experiment, sum(footprint.values())),
+        _open_engine_backend(
+            experiment, engine, folder, ray, notice or ignore_status_message, flower, fork_server
+        ) as grid,
+    ):
         if state_estimate is not None and state_estimate.tier == CLUSTER_RAM:
             from fedsim.backends.ray.grid import RayGrid
 
             assert isinstance(grid, RayGrid)
             check_cluster_ram_capacity(experiment, state_estimate, grid.hosts.list_machines())
         report_idle_gpus(experiment, grid, notice or ignore_status_message)
-        grid.choice_reason, grid.predicted_memory = reason, estimate_memory_footprint(experiment, state_estimate)
+        grid.choice_reason, grid.predicted_memory = reason, footprint
         with using_idle_cores(count_cores_of_local_hosts(grid)):
             yield grid
+
+
+@contextmanager
+def _counting_as_garbage(experiment: Experiment, nbytes: int) -> Iterator[None]:
+    """Count a run's memory when it ends. Any amount on a GPU is worth a collection."""
+    nbytes += sum(4 * weight.numel() for weight in experiment.trainer.module.parameters() if not weight.requires_grad)
+    if experiment.device != "cpu":
+        nbytes += MAX_UNCOLLECTED_BYTES
+    try:
+        yield
+    finally:
+        FINISHED_RUNS.nbytes += nbytes
 
 
 def _open_engine_backend(

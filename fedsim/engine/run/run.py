@@ -57,6 +57,7 @@ from fedsim.store.missing_rounds import resend_rounds_to_database
 from fedsim.store.run_folders import read_run_record
 from fedsim.store.service_sink import check_service_token
 from fedsim.system.files import check_path_is_valid, remove_temporary_files
+from fedsim.system.garbage_collection import free_finished_runs
 from fedsim.system.signals import StopSignals, get_stop_signals
 from fedsim.system.versions import read_package_versions
 
@@ -370,6 +371,7 @@ def open_new_run(
     # The driver of a study on a cluster has checked the token, and keeps it.
     if options.get("destination") is None:
         check_service_token(scenario.metrics.service, scenario.metrics.token_env)
+    free_finished_runs()
     experiment = build_experiment(scenario, data, inputs)
     log_warnings(experiment)
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.
