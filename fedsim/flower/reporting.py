@@ -19,6 +19,7 @@ from fedsim.engine.run.flower_app import APP_METRIC_NAMES
 from fedsim.engine.run.run_description import summarize_timing
 from fedsim.flower.deployment import Deployment
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted
+from fedsim.metrics.measured.learning import LATEST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.recorder import RunEventRecorder
@@ -35,7 +36,7 @@ from fedsim.store.sink import DatabaseSink
 from fedsim.system.versions import read_package_versions
 
 COLUMNS = ("round", "cohort_size", "empty_round", "num_invited", "num_crashed", "update_norm")
-EVALUATION_PREFIXES = ("test_", "evaluate.", "server.")
+EVALUATION_PREFIXES = ("test_", "latest_test_", "evaluate.", "server.")
 MAX_METRICS = 500
 """The number of names that are recorded for each of training, client evaluation and server evaluation."""
 
@@ -54,6 +55,9 @@ class Reporter:
         self.deployment = deployment
         self._run = settings["run"]
         self._names: dict[str, set[str]] = {}
+        self._known_names = dict(APP_METRIC_NAMES)
+        if deployment.average is not None:
+            self._known_names |= {LATEST + name: LATEST + known for name, known in APP_METRIC_NAMES.items()}
         self._values: dict[str, float] = {}
         self._final: dict[str, float] = {}
         self._seconds: list[float] = []
@@ -105,8 +109,8 @@ class Reporter:
             # The metrics service rejects a whole batch over one such name.
             tag = re.sub(r"[\x00-\x1f\x7f]|^$", "_", name[:200])
             self._values[f"{group}.{tag}"] = float(value)
-            if group == "server" and name in APP_METRIC_NAMES:
-                self._values[APP_METRIC_NAMES[name]] = float(value)
+            if group == "server" and name in self._known_names:
+                self._values[self._known_names[name]] = float(value)
             if group == "client" and name in ("train_loss", "train-loss", "loss"):
                 self._values.setdefault("train_loss", float(value))
 

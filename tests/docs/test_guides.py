@@ -40,6 +40,7 @@ FURTHER_GUIDES = [
     for name in (
         "asynchronous",
         "attacks",
+        "average-model",
         "branch-a-run",
         "client-sampling",
         "client-selection",
