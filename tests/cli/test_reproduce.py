@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import json
 import shlex
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from fedsim.analysis.comparison import Comparison
 from fedsim.cards import splits
 from fedsim.cli import main
 from fedsim.data.sources import get_catalog as sources
+from fedsim.participation.buffered.config import RoundServer
 from fedsim.scenario import from_dict
 from fedsim.study.cards.provenance import hash_protocol
 from fedsim.study.reproduce import (
@@ -210,6 +212,9 @@ def stand_ins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_cifar(Path("data/cifar-10-batches-bin"))
     write_shakespeare(Path("fetched/shakespeare"))
     write_heart_disease(Path("fetched/heart-disease"))
+    Path("fetched/phones").mkdir()
+    sessions = "".join(f"{phone},0,{500_000 - 1000 * phone}\n" for phone in range(300))
+    Path("fetched/phones/phones.csv").write_text(f"client,start_s,end_s\n{sessions}")
     Path("data/av-mat_nonlinear-optimization-cvxpy_w-no-w_a-0.1.csv").write_text("1,1\n" * 7)
 
 
@@ -306,6 +311,29 @@ def test_benchmark_takes_a_trace_as_its_page_says() -> None:
     command = page.partition("--out runs/phones")[2].partition("```")[0].replace("\\\n", " ")
     scenario = load_paper_reproduction_card("rare-clients-fashion", shlex.split(command)[1::2], quick=True)
     assert (scenario.participation.kind, scenario.probe, scenario.rounds) == ("trace", None, 16)
+
+
+@pytest.mark.usefixtures("stand_ins")
+def test_real_fleet_has_the_benchmarks_task_and_equal_tuning():
+    fleet, benchmark = map(load_paper_reproduction_card, ("real-fleet", "rare-clients"))
+    for key in ("seed", "rounds", "data", "model", "client", "evaluate"):
+        assert getattr(fleet, key) == getattr(benchmark, key)
+    plan = plan_card(fleet)
+    (part,) = plan.parts
+    assert (len(plan.seeds), part.grid.num_trials, len(part.grid.searches)) == (10, 24, 5)
+    assert [run.server.average_rounds for run in part.scenarios.values()] == [100, 100, 100, 100, None]
+
+
+@pytest.mark.usefixtures("stand_ins")
+@pytest.mark.parametrize("name", ["rare-clients-average", "rare-clients-average-daily"])
+def test_averaged_rows_differ_from_the_tuned_ones_only_in_the_average(name):
+    tuned = read_records(list_builtin_cards()[name].parent / "results/rare-clients.jsonl")
+    protocols = {key[:3] for key in tuned}
+    runs = plan_card(load_paper_reproduction_card(name)).list_runs()
+    assert [run.scenario.server.average_rounds for run in runs].count(100) == 20
+    for run in runs:
+        plain = replace(run, scenario=replace(run.scenario, server=RoundServer()))
+        assert (run.setting, run.entry.removesuffix(" with average"), hash_protocol(plain)) in protocols
 
 
 def test_split_of_pfllib_has_the_sizes_that_its_readme_prints(monkeypatch: pytest.MonkeyPatch) -> None:
