@@ -131,7 +131,7 @@ def _format_cell(comparison: ComparisonStatistics, column: str, label: str, reco
         return f"{format_number(mean, '.2g')} (probe){mark}"
     if column == SAMPLING_VARIANCE and any(get_section(record.summary) for record in records):
         text = format_number(compute_t_confidence_interval([record.step_variance for record in records]).mean, ".2g")
-        return text + mark
+        return text if text == "–" else text + mark
     interval = compute_t_confidence_interval(read_values(comparison, column, label))
     if column.startswith("probe_"):
         return format_number(interval.mean, ".2g")
