@@ -49,6 +49,7 @@ nav:
       - Client sampling: how-to/client-sampling.md
       - Datasets and non-IID data: how-to/non-iid-data.md
       - Compare and tune: how-to/compare-and-tune.md
+      - What absence costs: how-to/explain.md
       - Results and figures: how-to/results.md
       - how-to/checkpoint-and-resume.md
       - Your own data: how-to/your-own-data.md
