@@ -10,7 +10,7 @@ import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from fedsim.system.process_resources import has_files_open_for_writing
+from fedsim.system.process_resources import has_files_open_for_writing, release_freed_memory
 
 COLLECTION_THRESHOLD = 10_000
 """The number of new objects between two collections. Python's default is 700, or 2,000 from version 3.13."""
@@ -51,6 +51,7 @@ class UncollectedBytesCounter:
         """
         if self.nbytes > max_bytes:
             gc.collect()
+            release_freed_memory()
             self.nbytes = 0
 
 
