@@ -18,8 +18,8 @@ evaluate: {every: 20}
 compare:
   - fedavg
   - fedvarp
-  - {name: fedstale, probabilities: estimated, label: FedStale}
+  - {name: fedstale, probabilities: estimated, cutoff: 50, label: FedStale}
   - fedau
-  - {name: gossip, preset: rare, evaluate_nodes: 10, label: Gossip}
+  - {name: gossip, preset: rare, initialisation: common, evaluate_nodes: 10, label: Gossip}
 seeds: 5
 engine: {nodes: 1}

@@ -1,5 +1,6 @@
 """The branch and the synced database that release 0.8 wrote."""
 
+import pandas as pd
 import pytest
 
 import fedsim
@@ -26,4 +27,4 @@ def test_its_synced_database_opens_and_loses_nothing_in_a_sync(unpack, monkeypat
     with Store("synced.db") as store, listening(store, AccessRules(TOKEN)) as url:
         for folder in SYNCED:
             assert main(["sync", folder, "--service", url]) == 0
-        assert fedsim.load(url).equals(before)
+    pd.testing.assert_frame_equal(fedsim.load("synced.db"), before)

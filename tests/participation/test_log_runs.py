@@ -100,7 +100,7 @@ def test_time_online_defines_the_rarest_tenth_and_strategies_are_not_told():
     run = fedsim.run(scenario, out="a")
     assert run.clients["availability"].tolist() == [end / 100 for end in ends]
     assert "probability" not in run.clients
-    assert run.final["client_accuracy_p1"] == run.clients["accuracy"][9]
+    assert np.float32(run.final["client_accuracy_p1"]) == run.clients["accuracy"][9]
     assert build_experiment(from_dict(scenario)).population.probabilities is None
     with loading_saved_scenario(first_format=7):
         assert build_experiment(from_dict(scenario)).client_evaluation.probabilities is None

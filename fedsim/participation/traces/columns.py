@@ -38,7 +38,7 @@ def read_columns(path: Path, format: LogFormat) -> tuple[TableCells, Roles]:
     else:
         matches = ((row, _match(row, given)) for _, row in rows)
         headers = ([row[own[0]] for own in roles.values()] for row, roles in matches if all(roles.values()))
-        cells = read_cells(path, next(headers, [*PLAIN_TABLE.values()]))
+        cells = read_cells(path, next(headers, [*PLAIN_TABLE.values()]), units=True)
         found = _match(cells.names, given)
     for role, indices in found.items():
         if len(indices) != 1:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import string
+import unicodedata
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -151,6 +153,8 @@ class _Reader:
             self._reject(is_unknown[codes], "state", lambda cell: f"{cell!r} is no usual state; {remedy}")
         elif unused := [state for state in self.format.online if _fold_state(state) not in states]:
             self.doubts.append(f"no row has the state {unused[0]!r} of `online`; the log has {listing}")
+        elif near := [state for state in states if state not in online and state.rstrip(string.punctuation) in online]:
+            self.doubts.append(f"the state {near[0]!r} means offline; if it does not, add it to `online`")
         return np.array([state in online for state in states], bool)[codes]
 
     def _read_times(self, devices: Ids) -> tuple[list[Vector], LogClock]:
@@ -184,6 +188,9 @@ class _Reader:
         columns = np.split(times.values, len(roles))
         self._reject(np.isnan(columns[0]), roles[0], lambda cell: f"{cell!r} is no time; fill it in, or remove the row")
         clock = self._choose_clock(float(np.fmin.reduce(columns[0])), has_dates=times.are_dates)
+        if not (has_unit or times.are_dates) and _are_serial_dates(columns[0]):
+            text = f"times such as {clock.origin:.10g} may be a spreadsheet's dates; set `time_unit: d`, or `s`"
+            raise ReadError(cells.path, text, int(cells.lines[0]))
         return [clock.to_seconds(column) for column in columns], clock
 
     def _parse_numbers(self, indices: list[int]) -> Vector | None:
@@ -216,6 +223,11 @@ class _Reader:
             self.problems.append(Problem(path, int(lines[rest[0]]), 1, "", f"... and {len(rest):,} more"))
 
 
+def _are_serial_dates(times: Vector) -> bool:
+    """Return whether the times look like days since 1900, with a time of day, between the years 2000 and 2050."""
+    return bool(times.min() > 36_526 and times.max() < 54_789 and (times % 1).any())
+
+
 def _fold_state(state: str) -> str:
     number = parse_whole_number(state)
-    return strip_and_normalize_unicode(state).casefold() if number is None else str(number)
+    return unicodedata.normalize("NFKC", state).strip().casefold() if number is None else str(number)

@@ -130,6 +130,6 @@ def _order_rows(devices: Ids, times: Vector) -> Ids | slice:
     if np.where(devices[1:] == devices[:-1], times[1:] >= times[:-1], devices[1:] > devices[:-1]).all():
         return slice(None)
     by_time = np.argsort(times)
-    keys = devices[by_time] * len(times) + np.arange(len(times))
+    keys: Ids = devices[by_time] * len(times) + np.arange(len(times))
     keys.sort()
     return by_time[keys % len(times)]

@@ -114,7 +114,8 @@ def _sum_device_seconds(sessions: Sessions, times: Vector) -> Vector:
     def sum_since(moments: Vector) -> Vector:
         moments = np.sort(moments - times[0])
         counts = moments.searchsorted(times - times[0])
-        return counts * (times - times[0]) - np.append(0, np.cumsum(moments))[counts]
+        sums: Vector = counts * (times - times[0]) - np.append(0, np.cumsum(moments))[counts]
+        return sums
 
     return sum_since(sessions.start_s) - sum_since(sessions.end_s)
 
