@@ -9,10 +9,11 @@ from torch import nn
 
 import fedsim
 from fedsim.cli import main
-from fedsim.core import ScenarioError
+from fedsim.core import ScenarioError, StepResult
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.scenario import from_dict
 from fedsim.server.model_average import move_average
+from fedsim.strategies.fedavg import FedAvg
 from tests.engine.matrix import full_except
 
 # With W = 2, round 1 copies, the rate falls until round 5, and then it is 1/W.
@@ -141,6 +142,16 @@ def test_resume_extension_and_branch_continue_both_models(serial, tmp_path):
         assert run.summary["params_sha256"] == serial.summary["params_sha256"]
         assert run.summary["final"] == serial.summary["final"]
     assert main(["verify", str(folder)]) == 0
+
+
+class Reporting(FedAvg):
+    def step(self, state, cohort, sums):
+        return StepResult(*super().step(state, cohort, sums), {"latest_test_loss": 0.25})
+
+
+def test_a_rule_may_use_the_new_names_in_a_run_without_an_average(tmp_path):
+    run = fedsim.run(BASE, out=tmp_path / "run", rounds=1, strategy={"name": Reporting})
+    assert run.summary["final"]["latest_test_loss"] == 0.25
 
 
 def score(server, test):

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from fedsim.attacks.base import ReportAttack
 from fedsim.core import EvaluationHook, Examples, ServerContext
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION
+from fedsim.metrics.measured.learning import LATEST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import METRICS, accept_metric_names, is_built_in_metric, is_custom_metric
 from fedsim.plugins.errors import PluginError
@@ -86,4 +87,6 @@ class PluginMetrics:
         return metrics
 
     def _is_own(self, name: str) -> bool:
-        return name in self._replaceable or is_custom_metric(name)
+        # A run without an average leaves these names to the user.
+        is_free = name.startswith(LATEST) and name not in self._csv.planned_columns
+        return is_free or name in self._replaceable or is_custom_metric(name)
