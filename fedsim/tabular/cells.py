@@ -153,7 +153,7 @@ def read_cells(
         elif candidate.is_json:
             rows.skipped[skipped_rows.COMMENT] += find_comment_lines(candidate.text)
         _store_rows(cells, rows.filter(records), has_texts=has_texts, is_sheet=candidate.sheet is not None)
-    if units and not (has_texts or dialect.columns or candidate.is_json):
+    if units and not (has_texts or dialect.columns or rows.is_json):
         kept = set(cells.lines[:SAMPLE_ROWS].tolist())
         if count := skipped_rows.count_unit_rows([row for line, row in sample if line in kept]):
             rows.skipped[skipped_rows.UNITS] += _remove_first_rows(cells, count)
