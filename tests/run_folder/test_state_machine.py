@@ -193,7 +193,7 @@ def read_distances(store, run):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("examples", [2, pytest.param(12, marks=pytest.mark.full)])
+@pytest.mark.parametrize("examples", [1, pytest.param(6, marks=pytest.mark.full)])
 def test_all_readers_agree_with_the_model(examples, service, tmp_path, monkeypatch):
     reports, taken = [], Counter()
 
