@@ -29,6 +29,7 @@ MERGED_MODEL_FOLDER = "merged"
 CHECKPOINT_FOLDER = "checkpoints"
 MANIFEST_FILE = "manifest.json"
 """The file in each checkpoint that names its run."""
+MEMORY_FOLDER = "memory"
 BACKUP_FOLDER = ".earlier"
 
 ROUND_TABLES = (ROUNDS_FILE, SCALARS, CLIENT_VALUES)
@@ -50,7 +51,7 @@ RUN_OUTPUT_NAMES = (
     SPOOL_FILE,
     SERVICE_SPOOL_FILE,
     "spool-service.refused",
-    "memory",
+    MEMORY_FOLDER,
     "tensorboard",
     "wandb",
 )

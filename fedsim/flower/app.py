@@ -23,13 +23,13 @@ from fedsim.backends.flower.client_app import NodeClientApp
 from fedsim.backends.host import Host
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
-from fedsim.core.run_files import METADATA_FILE
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.run.run import Run, execute_run, open_existing_run
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.metrics.sinks.base import Sink
 from fedsim.run_folder.previous_run import describe_scenario_differences, read_previous_run
+from fedsim.run_folder.state import read_run_id
 from fedsim.scenario import Scenario, load, scenario_hash, to_mapping
 from fedsim.scenario.default_nodes import unset_gpu_nodes
 from fedsim.system.terminal import escape_control_characters
@@ -101,7 +101,7 @@ class _FlowerLogSink(Sink):
 
 def _check_same_run(folder: Path, scenario: Scenario) -> None:
     """The SuperNodes train the submitted scenario, so it must be the one in the folder."""
-    if not (folder / METADATA_FILE).exists():
+    if read_run_id(folder) is None:
         raise ScenarioError(f"out: {folder} is not empty and holds no run; choose another folder")
     previous = read_previous_run(folder)
     if previous.began_in_old_format:

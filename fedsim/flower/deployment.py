@@ -32,7 +32,7 @@ from fedsim.core.config.input_files import iterate_input_files, resolve_path
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.errors import NoCheckpointError
 from fedsim.core.file_formats import KEY, VersionedFormat
-from fedsim.core.run_files import PARAMS_FILE
+from fedsim.core.run_files import DEPLOYMENT_FILE, PARAMS_FILE
 from fedsim.core.state_serialization import Arrays, pack_state, restore_state
 from fedsim.flower.flat_model import FlatModel
 from fedsim.flower.roster import Roster
@@ -50,7 +50,7 @@ from fedsim.server.base import ServerState
 from fedsim.system.files import atomic_write, check_path_is_valid, remove_temporary_files, reporting_disk_errors
 
 DEPLOYMENT_FORMAT = VersionedFormat("deployment")
-SETTINGS_FILE, SCHEDULE_FILE, REPLAY_FILE = "deployment.json", "schedule.npz", "replay.yaml"
+SETTINGS_FILE, SCHEDULE_FILE, REPLAY_FILE = DEPLOYMENT_FILE, "schedule.npz", "replay.yaml"
 INITIAL_MODEL_FILE = "initial.safetensors"
 GRAPH_FILE = "graph.csv"
 KEPT = "#kept."
@@ -112,7 +112,7 @@ class Deployment:
         self.population = population
         self.average = average
         self.last_seen = np.zeros(population.num_clients, np.int64)
-        self._folder = folder
+        self.folder = folder
         self._model = model
         self._replay_options: dict[str, Any] = {}
         self._cohorts = np.zeros((0, (population.num_clients + 7) // 8), np.uint8)
@@ -216,7 +216,7 @@ class Deployment:
 
     def save(self, cohort: Ids, state: ServerState, roster: Roster, stored: ClientFiles) -> None:
         """Finish a round."""
-        self._folder.check_lock_held()
+        self.folder.check_lock_held()
         self.last_seen[cohort] = self.rounds + 1
         cohorts = np.vstack([self._cohorts, pack_cohort_bits(cohort, self.population.num_clients)])
         owners = [client for client in np.flatnonzero(self.last_seen).tolist() if client in stored]

@@ -13,7 +13,7 @@ import numpy as np
 from flwr.app import MetricRecord
 
 from fedsim.core.contracts import Parameters, PeerRule
-from fedsim.core.run_files import ROUNDS_FILE, SPOOL_FILE, SUMMARY_FILE
+from fedsim.core.run_files import SPOOL_FILE
 from fedsim.engine.round.metrics import compute_squared_norm, measure_update_variance
 from fedsim.engine.run.flower_app import APP_METRIC_NAMES
 from fedsim.engine.run.run_description import summarize_timing
@@ -27,8 +27,8 @@ from fedsim.metrics.registry import accept_metric_names
 from fedsim.metrics.sampling_summary import summarize_estimates
 from fedsim.run_folder.formats.event_log import EventLog, hide_log
 from fedsim.run_folder.formats.models import hash_params
-from fedsim.run_folder.formats.rounds import RoundsCsvWriter, read_round_events
-from fedsim.run_folder.formats.summary import peak_rss_bytes, write_summary
+from fedsim.run_folder.formats.rounds import read_columns, read_round_events
+from fedsim.run_folder.formats.summary import peak_rss_bytes
 from fedsim.server.base import RoundResult
 from fedsim.server.sampling_variance import EstimateSamplingVariance
 from fedsim.store.service_sink import check_service_token
@@ -78,7 +78,7 @@ class Reporter:
         hide_log(path, scenario.metrics)
         sinks = [*scenario.metrics.open(path), DatabaseSink(self._description["store"], path / SPOOL_FILE)]
         spread = "consensus_distance" if isinstance(scenario.strategy, PeerRule) else "update_variance"
-        self._csv = RoundsCsvWriter(path / ROUNDS_FILE, (*COLUMNS, spread))
+        self._csv = deployment.folder.open_rounds((*COLUMNS, spread))
         self._csv.remove_rounds_after(deployment.rounds)
         self._recorder = RunEventRecorder(sinks, EventLog(path))
         text = json.dumps(settings["scenario"], indent=1)
@@ -88,9 +88,9 @@ class Reporter:
         self.lost_rows = range(self._csv.last_written_round + 1, deployment.rounds + 1)
         for round in self.lost_rows:
             self._csv.add(round, {})
-        for event in read_round_events(self._run, path / ROUNDS_FILE):
+        for event in read_round_events(self._run, path):
             self._split_off_evaluation(event.round, dict(event.values))
-        (path / SUMMARY_FILE).unlink(missing_ok=True)
+        deployment.folder.remove_summary()
 
     def notice(self, text: str, kind: str, client: int | None) -> None:
         """Record a warning about the current round."""
@@ -167,8 +167,9 @@ class Reporter:
             return {}
         if isinstance(self._variance, str):
             return {SAMPLING_VARIANCE: {"missing": self._variance}}
-        file, rule = self.deployment.path / ROUNDS_FILE, self.deployment.scenario.strategy
-        return {SAMPLING_VARIANCE: summarize_estimates(file, rule, self._variance.assumption)}
+        (estimates,) = read_columns(self.deployment.path, SAMPLING_VARIANCE)
+        rule = self.deployment.scenario.strategy
+        return {SAMPLING_VARIANCE: summarize_estimates(estimates, rule, self._variance.assumption)}
 
     def close(self, params: Parameters, error: BaseException | None) -> None:
         """Write the summary, and close the sinks."""
@@ -196,5 +197,5 @@ class Reporter:
             "engine": {"kind": "deployment"},
         }
         with self._recorder, self._csv:
-            written = write_summary(self.deployment.path / SUMMARY_FILE, summary)
+            written = self.deployment.folder.write_summary(summary, checksums=False)
             self._recorder.emit(RunEnded(run=self._run, status=status, summary=written))

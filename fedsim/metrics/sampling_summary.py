@@ -13,10 +13,7 @@ Summaries that were sent to a service can have any form.
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Mapping
-from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -32,23 +29,10 @@ _SCHEDULES = create_lazy_catalog("fedsim.optimizers.schedules", "kind")
 UNDECLARED = "the participation declares no sampling design, so the true variance can be many times larger or smaller"
 
 
-def read_columns(rounds_file: Path, *names: str) -> list[dict[int, float]]:
-    """Return the values of some metrics by round, as far as the file has them."""
-    found: list[dict[int, float]] = [{} for _ in names]
-    with suppress(OSError, ValueError, csv.Error), rounds_file.open(newline="", encoding="utf-8") as file:
-        rows = csv.reader(file)
-        header = next(rows, [])
-        columns = [(header.index(name), values) for name, values in zip(names, found, strict=True) if name in header]
-        for row in rows:
-            for column, values in columns:
-                if len(row) > column and row[column]:
-                    values[int(row[0])] = float(row[column])
-    return found
-
-
-def summarize_estimates(rounds_file: Path, rule: Rule, assumes: str, doubt: str | None = UNDECLARED) -> dict[str, Any]:
-    """Return the section of a run that has written its estimates to `rounds_file`. A `doubt` marks them."""
-    (values,) = read_columns(rounds_file, SAMPLING_VARIANCE)
+def summarize_estimates(
+    values: Mapping[int, float], rule: Rule, assumes: str, doubt: str | None = UNDECLARED
+) -> dict[str, Any]:
+    """Return the section of a run with these estimates by round. A `doubt` marks them."""
     if not values:
         return {"missing": "no round had enough participants for an estimate"}
     section: dict[str, Any] = {"assumes": assumes, "server_lr": rule.server_lr}

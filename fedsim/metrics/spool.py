@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.file_formats import KEY, VersionedFormat
+from fedsim.core.run_files import LOCK_FILE
 from fedsim.metrics.event_json import event_from_json, event_to_json
 from fedsim.metrics.events import Event
 from fedsim.system.files import fsync_folder
@@ -133,7 +134,7 @@ class UndeliveredEventFile:
         if (
             not self._store
             and not supports_cross_machine_locks(self.path.parent)
-            and self.path.with_name(".lock").exists()
+            and self.path.with_name(LOCK_FILE).exists()
         ):
             raise BlockingIOError("the run that wrote this file of undelivered events may still be running")
         new = create and not self.path.exists()

@@ -18,6 +18,7 @@ from safetensors import SafetensorError, safe_open
 from fedsim.core import Layout, ScenarioError, rng
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.contracts import Parameters
+from fedsim.core.run_files import PARAMS_FILE
 
 InitScheme = Literal["glorot", "xavier", "torch", "module", "kaiming", "kaiming_hidden", "caffe_xavier"]
 """The names of the weight initialization schemes. `module` keeps the module's own seeded initialization."""
@@ -42,7 +43,7 @@ class WeightsFile:
 
     def _locate(self, folder: str) -> Path:
         path = resolve_path(self.file, folder)
-        return path / "params.npz" if os.path.isdir(path) else path
+        return path / PARAMS_FILE if os.path.isdir(path) else path
 
     def read(self, folder: str) -> WeightsFile:
         """Read the weights file, and return a copy of this config with its content, which is sent to the workers."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -196,3 +196,10 @@ def _parse_input_file_entry(entry: Mapping[str, Any]) -> HashedInputFile:
     return HashedInputFile(
         key, str(entry["role"]), path, digest, (size, changed, touched, inode) if signature else None
     )
+
+
+def read_study_metadata(study: Path) -> Iterator[tuple[Path, RunMetadata]]:
+    """Yield the folder and the metadata of a study's runs, oldest first. Damaged ones are left out."""
+    for path in sorted(study.glob(f"*/{METADATA_FILE}"), key=lambda path: path.stat().st_mtime_ns):
+        with suppress(*METADATA_ERRORS):
+            yield path.parent, RunMetadata.read(path.parent)

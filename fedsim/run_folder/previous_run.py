@@ -15,7 +15,6 @@ from fedsim.core.config.input_files import HashedInputFile, rehash_input_files
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.run_files import (
     METADATA_FILE,
-    ROUNDS_FILE,
     SCENARIO_FILE,
 )
 from fedsim.run_folder.formats.branch import BranchPoint
@@ -73,8 +72,7 @@ class PreviousRun:
     def should_have_checkpoint(self, folder: Path) -> bool:
         """Return whether the run has completed enough rounds, according to rounds.csv, to have written a checkpoint."""
         every = self.scenario.checkpoint and self.scenario.checkpoint.every
-        rows = folder / ROUNDS_FILE
-        return bool(every and rows.is_file() and count_complete_rounds(rows) > every)
+        return bool(every and count_complete_rounds(folder) > every)
 
     def find_round_to_rerun_when_extending(self, longer: Scenario) -> int | None:
         """Return the round that must run again when the user adds rounds to a finished run, or None if there is none.

@@ -15,12 +15,12 @@ from typing import Any
 import numpy.typing as npt
 
 from fedsim.core.errors import ScenarioError
-from fedsim.core.run_files import DEPLOYMENT_FILE, EVENT_LOG, METADATA_FILE, ROUNDS_FILE, SCENARIO_FILE, SPOOL_FILE
+from fedsim.core.run_files import DEPLOYMENT_FILE, EVENT_LOG, METADATA_FILE, SCENARIO_FILE, SPOOL_FILE
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.spool import HEADER_START
 from fedsim.run_folder.checksums import is_log_intact
 from fedsim.run_folder.formats.event_log import decode_line, locate_file
-from fedsim.run_folder.formats.rounds import read_round_events, read_rows
+from fedsim.run_folder.formats.rounds import read_cells, read_round_events
 from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.run_folder.state import read_ending, read_json, read_run_id
 
@@ -185,7 +185,7 @@ def _read_log(folder: Path, summary: Mapping[str, Any], record: RunRecord) -> se
     """Fill a record from the event log, note any damage, and return the rounds that may be incomplete."""
     is_intact = is_log_intact(folder, summary)
     # The table is read first, so that it is at most one row ahead of the log of a run that is training.
-    rows = [] if is_intact else read_round_events(record.started.run, folder / ROUNDS_FILE)
+    rows = [] if is_intact else read_round_events(record.started.run, folder)
     path = locate_file(folder, EVENT_LOG)
     damaged = _replay(path, record)
     short = [row for row in rows if row.values.keys() - record.values.get(row.round, {}).keys()]
@@ -205,7 +205,7 @@ def _read_log(folder: Path, summary: Mapping[str, Any], record: RunRecord) -> se
 
 def _fill_gaps(record: RunRecord, older: RunRecord, gaps: set[int], folder: Path) -> None:
     """Take rounds from rounds.csv, and from the database what that file has no place for."""
-    rows = {row.pop("round", ""): row for row in read_rows(folder / ROUNDS_FILE)}
+    rows = read_cells(folder)
     if lacking := gaps - older.values.keys() - record.values.keys():
         record.missing += ["round 0"] * (0 not in older.values and 0 not in record.values)
         record.missing.append(f"the clients' vectors, the notices and the dotted metrics of {len(lacking)} rounds")

@@ -16,6 +16,7 @@ from typing import Any
 from fedsim.core.errors import ScenarioError
 from fedsim.core.run_files import (
     BACKUP_FOLDER,
+    BRANCH_FILE,
     DEPLOYMENT_FILE,
     EVENT_LOG,
     HIDDEN_EVENT_LOG,
@@ -65,6 +66,11 @@ def has_lock_file(folder: str | Path) -> bool:
 def has_scenario(folder: Path) -> bool:
     """Return whether a run was set up far enough to be resumed."""
     return os.path.isfile(folder / SCENARIO_FILE)
+
+
+def is_branch(folder: Path) -> bool:
+    """Return whether a folder's run began from the state of another."""
+    return (folder / BRANCH_FILE).exists()
 
 
 def was_cut_off_at_start(folder: Path) -> bool:

@@ -6,7 +6,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ from fedsim.core.run_files import (
     LOCK_FILE,
     PARAMS_FILE,
     PREPROCESSING_FILE,
+    ROUNDS_FILE,
     RUN_OUTPUT_NAMES,
     SCENARIO_FILE,
     SUMMARY_FILE,
@@ -27,6 +28,7 @@ from fedsim.core.state_serialization import save_arrays
 from fedsim.run_folder.backup import RunResultsBackup
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.run_folder.formats.event_log import reveal_log
+from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 from fedsim.run_folder.formats.summary import write_summary
 from fedsim.system.files import atomic_write, remove_temporary_files, reporting_disk_errors
 from fedsim.system.process_resources import lock_file
@@ -52,10 +54,11 @@ class RunFolder:
                 _remove_path(self.path / name)
         remove_temporary_files(self.path)
 
-    def release(self) -> None:
-        """Unlock the run folder, so that another process can write to it."""
+    def release(self, *, has_open_sinks: bool = False) -> None:
+        """Unlock the run folder. A caller that `has_open_sinks` calls `reveal_log` once they are closed."""
         if self.holds_lock():
-            reveal_log(self.path)
+            if not has_open_sinks:
+                reveal_log(self.path)
             # Remove the file before closing it. Afterward, it may already belong to the next owner.
             (self.path / LOCK_FILE).unlink(missing_ok=True)
         os.close(self._lock)
@@ -104,9 +107,18 @@ class RunFolder:
         """Write the names of the classes, and how the inputs were imputed, encoded and scaled."""
         atomic_write(self.get_path(PREPROCESSING_FILE), json.dumps(description, indent=1).encode())
 
-    def write_summary(self, summary: Mapping[str, Any]) -> dict[str, Any]:
-        """Write the summary with the checksums of all other files, and return it."""
-        return write_summary(self.get_path(SUMMARY_FILE), {**summary, CHECKSUMS_KEY: compute_file_checksums(self.path)})
+    def open_rounds(self, columns: Sequence[str]) -> RoundsCsvWriter:
+        """Open the tables of the rounds, to append to them."""
+        return RoundsCsvWriter(self.get_path(ROUNDS_FILE), columns)
+
+    def write_summary(self, summary: Mapping[str, Any], *, checksums: bool = True) -> dict[str, Any]:
+        """Mark the run as ended, and return the summary as written, with the `checksums` of all other files."""
+        files = {CHECKSUMS_KEY: compute_file_checksums(self.path)} if checksums else {}
+        return write_summary(self.get_path(SUMMARY_FILE), {**summary, **files})
+
+    def remove_summary(self) -> None:
+        """Mark the run as unfinished, without a backup."""
+        self.get_path(SUMMARY_FILE).unlink(missing_ok=True)
 
     def write_params(self, arrays: Mapping[str, npt.NDArray[Any]]) -> None:
         """Write the final model's tensors to params.npz in the run folder, keeping their names and shapes."""

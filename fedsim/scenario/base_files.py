@@ -13,6 +13,7 @@ from fedsim.core import Problem
 from fedsim.core.config.annotations import get_container_item_type
 from fedsim.core.config.input_files import get_input_path_marker, resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.core.run_files import METADATA_FILE, SCENARIO_FILE
 from fedsim.scenario import yaml_reader as document
 from fedsim.scenario.changes import record_file
 from fedsim.scenario.checks.compare_entries import remove_scenario_sections
@@ -152,7 +153,7 @@ class FileMerger:
 def _is_stored(file: str) -> bool:
     """Return whether a scenario is the one that a run saved in its folder."""
     folder, name = os.path.split(file)
-    return is_loading_saved_scenario() or (name == "scenario.yaml" and os.path.exists(Path(folder, ".run.json")))
+    return is_loading_saved_scenario() or (name == SCENARIO_FILE and os.path.exists(Path(folder, METADATA_FILE)))
 
 
 def read_yaml_file(file: str, source: SourceKind) -> document.ParsedYamlDocument:

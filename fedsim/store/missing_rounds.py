@@ -16,9 +16,6 @@ from sqlalchemy import URL
 from sqlalchemy.exc import DBAPIError, OperationalError
 
 from fedsim.core.errors import ScenarioError
-from fedsim.core.run_files import (
-    ROUNDS_FILE,
-)
 from fedsim.metrics.events import RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.passwords import hide_passwords
 from fedsim.run_folder.reader import read_folder
@@ -88,9 +85,12 @@ def resend_rounds_to_database(
         if record.missing and not rewrite_all:
             log.warning("%s lacks %s", started.folder, "; ".join(record.missing))
     except Exception as error:  # No database error should fail a finished run.
-        rows = Path(started.folder) / ROUNDS_FILE
         log.warning(
-            "the database %s lacks %d rounds of %s and cannot be written (%s)", store, len(missing), rows, error
+            "the database %s lacks %d rounds of %s and cannot be written (%s)",
+            store,
+            len(missing),
+            started.folder,
+            error,
         )
     else:
         if not rewrite_all:

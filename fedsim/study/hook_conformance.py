@@ -11,6 +11,7 @@ import numpy.typing as npt
 from fedsim.conformance import Verdict
 from fedsim.conformance.simulator import set_check_name
 from fedsim.engine.run.temporary_folder import temporary_run_folder
+from fedsim.run_folder.formats.models import read_params
 from fedsim.scenario import Scenario
 
 NETWORK_TEST_SCENARIO: dict[str, Any] = {
@@ -49,5 +50,5 @@ def _train(scenario: Scenario) -> npt.NDArray[Any]:
 
     with temporary_run_folder() as run:
         execute_run(scenario, out=run)
-        with np.load(run / "params.npz") as arrays:
-            return np.concatenate([array.ravel() for array in arrays.values()])
+        arrays = read_params(run)
+        return np.concatenate([array.ravel() for array in arrays.values()])

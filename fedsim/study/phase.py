@@ -35,6 +35,7 @@ from fedsim.core.wording import count_noun
 from fedsim.engine.experiment import build_experiment
 from fedsim.metrics.output_paths import locate_database_from_summary
 from fedsim.participation.processes.full import Full
+from fedsim.run_folder.formats.models import read_params
 from fedsim.scenario import STUDY_SECTIONS, Scenario, override, slugify
 from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.server.probe import build_strategy_labels
@@ -397,8 +398,8 @@ def _load_final_model(run: RunResult, names: frozenset[str] | None) -> Vector:
     """
     if run.exit_code:
         return np.full(1, np.nan)  # This broadcasts to any length, so every distance from it is NaN.
-    with np.load(run.folder / "params.npz") as arrays:
-        return np.concatenate([arrays[name].ravel() for name in sorted(names or arrays.files)]).astype(np.float64)
+    arrays = read_params(run.folder)
+    return np.concatenate([arrays[name].ravel() for name in sorted(names or arrays)]).astype(np.float64)
 
 
 def _select_failed_runs(runs: Sequence[RunResult]) -> tuple[RunResult, ...]:

@@ -25,7 +25,7 @@ from fedsim.core.config.input_files import (
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.file_formats import KEY, NewerFormatError, VersionedFormat
-from fedsim.core.run_files import BRANCH_FILE, LOCK_FILE, SPOOL_FILE
+from fedsim.core.run_files import LOCK_FILE, SPOOL_FILE
 from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
 from fedsim.engine.run.node_count import choose_node_count
 from fedsim.models.config import CustomModel
@@ -33,7 +33,7 @@ from fedsim.models.huggingface import HuggingFace
 from fedsim.run_folder.discovery import PLAN_FILE, STUDY_METADATA_FILE
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, FrozenWeightsHash, RunMetadata
-from fedsim.run_folder.state import has_lock_file, has_scenario, read_ending, was_cut_off_at_start
+from fedsim.run_folder.state import has_lock_file, has_scenario, is_branch, read_ending, was_cut_off_at_start
 from fedsim.run_folder.writer import RunFolder, wait_for_folder_locks
 from fedsim.scenario import (
     AutoEngine,
@@ -253,7 +253,7 @@ def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
             name = f"{name_run_folder(run.label)}-{digest}"
         number = 2
         path = parent / name
-        while path in folders or (path / BRANCH_FILE).exists() or _has_corrected_fault(path, run):
+        while path in folders or is_branch(path) or _has_corrected_fault(path, run):
             path, number = parent / f"{name}-{number}", number + 1
         folders.append(path)
     missing = [index for index, path in enumerate(folders) if not path.exists()]

@@ -17,10 +17,9 @@ from fedsim.analysis.results.methods import name_run_folder
 from fedsim.core.behaviors import is_earlier_format
 from fedsim.core.config.input_files import DOWNLOAD_PREFIX, HashedInputFile, describe_input_changes
 from fedsim.core.config.serialization import matches_stored_config
-from fedsim.core.run_files import METADATA_FILE
 from fedsim.engine.run.node_count import use_node_count_of_cpu
 from fedsim.run_folder.discovery import read_replaced_runs, write_replaced_runs
-from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
+from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata, read_study_metadata
 from fedsim.run_folder.state import read_run_id
 from fedsim.scenario import STUDY_SECTIONS, Scenario, scenario_hash, slugify
 
@@ -151,11 +150,7 @@ def list_stored_runs(parent: Path) -> list[StoredRun]:
     ------
     NewerFormatError : a newer fedsim wrote one of the runs.
     """
-    runs = []
-    for path in sorted(parent.glob(f"*/{METADATA_FILE}"), key=lambda path: path.stat().st_mtime_ns):
-        with suppress(*METADATA_ERRORS):
-            runs.append(StoredRun(path.parent, RunMetadata.read(path.parent)))
-    return runs
+    return [StoredRun(folder, metadata) for folder, metadata in read_study_metadata(parent)]
 
 
 def note_replaced_runs(study: Path, plan: Mapping[Path, PlannedRunProtocol]) -> None:

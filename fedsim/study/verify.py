@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import filecmp
 import re
 import tempfile
-import zlib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
-from zipfile import BadZipFile
 
 import numpy as np
 import numpy.typing as npt
@@ -26,7 +23,6 @@ from fedsim.core.file_formats import NewerFormatError
 from fedsim.core.run_files import (
     CHECKPOINT_FOLDER,
     CLIENT_MODELS_FILE,
-    PARAMS_FILE,
     ROUNDS_FILE,
 )
 from fedsim.core.state_serialization import OUTLINE
@@ -41,7 +37,8 @@ from fedsim.engine.run.temporary_folder import temporary_run_folder
 from fedsim.metrics.registry import get_metric_definition
 from fedsim.run_folder.checksums import are_checksums_current, find_damaged_files
 from fedsim.run_folder.copies import copy_rounds
-from fedsim.run_folder.formats.rounds import count_complete_rounds, read_rows
+from fedsim.run_folder.formats.models import NPZ_ERRORS, diff_params, has_client_models, have_same_client_models
+from fedsim.run_folder.formats.rounds import count_complete_rounds, read_cells
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.previous_run import read_previous_run
 from fedsim.run_folder.state import read_run_id, require_scenario
@@ -52,7 +49,6 @@ from fedsim.scenario.sections import requires_deterministic_gpu_kernels
 from fedsim.system.files import check_path_is_valid
 from fedsim.system.signals import StopSignals, get_stop_signals
 
-_UNREADABLE = (OSError, ValueError, KeyError, EOFError, BadZipFile, zlib.error, NotImplementedError)
 OLDER_RELEASE_NOTE = "an earlier release began this run; the changelog lists changed results under Numerics"
 
 
@@ -146,8 +142,7 @@ def _rerun_rounds_and_compare(
     checkpoint_errors: list[str] = []
     states = _find_saved_run_states(folder, past.scenario, past.run_id, past.scenario_hash, summary, checkpoint_errors)
     first, last = _choose_rounds_to_repeat(states, rounds, folder)
-    rows = folder / ROUNDS_FILE
-    if (complete_rounds := count_complete_rounds(rows)) < first.round:
+    if (complete_rounds := count_complete_rounds(folder)) < first.round:
         message = f"{ROUNDS_FILE}: has only {complete_rounds} complete rounds; verification needs {first.round}"
         return ReproducibilityCheckResult(None, None, (), (*checkpoint_errors, message))
     require_library(past.library, f"{folder} cannot be verified, because this machine")
@@ -264,19 +259,12 @@ def _compare_original_and_repeat(
         )
         differences += _diff_checkpoints(last.checkpoint, repeated, corrected, has_old_format=has_old_format)
     if last.params_sha256 is not None:
-        differences += _diff_parameters(folder / PARAMS_FILE, out / PARAMS_FILE)
-    if last.params_sha256 is not None and (folder / CLIENT_MODELS_FILE).is_file():
+        differences += diff_params(folder, out)
+    if last.params_sha256 is not None and has_client_models(folder):
         compared.append("the clients' models")
-        if not (
-            (out / CLIENT_MODELS_FILE).is_file()
-            and filecmp.cmp(folder / CLIENT_MODELS_FILE, out / CLIENT_MODELS_FILE, shallow=False)
-        ):
+        if not have_same_client_models(folder, out):
             differences.append(f"{CLIENT_MODELS_FILE}: the clients' models differ")
-    lines = list(
-        _diff_round_metrics(
-            folder / ROUNDS_FILE, out / ROUNDS_FILE, first.round, last.round, corrected, has_old_format=has_old_format
-        )
-    )
+    lines = list(_diff_round_metrics(folder, out, first.round, last.round, corrected, has_old_format=has_old_format))
     return ReproducibilityCheckResult(first, last, (*compared, "metrics of these rounds"), (*differences, *lines))
 
 
@@ -294,7 +282,7 @@ def _diff_checkpoints(
             yield f"{name} of the checkpoint: the hash was {stored_hash}, but is {new_hash} in the repeated run"
     try:
         stored, computed = before.read_arrays(), now.read_arrays()
-    except _UNREADABLE as error:
+    except NPZ_ERRORS as error:
         yield f"{checkpoint.STATE_FILE} of the checkpoint: cannot be read ({error})"
         return
     # The state may gain fields between releases, so an old checkpoint is compared on the arrays that it has.
@@ -329,7 +317,7 @@ def _has_same_arrays(before: VerifiedCheckpoint, now: VerifiedCheckpoint, name: 
 
     try:
         return name.endswith(".npz") and read(before) == read(now)
-    except _UNREADABLE:
+    except NPZ_ERRORS:
         return False
 
 
@@ -353,7 +341,7 @@ def _diff_round_metrics(
 
     Only rounds after round `first` are compared. Timing metrics are ignored.
     """
-    old_rows, new_rows = _read_metric_rows_by_round(before), _read_metric_rows_by_round(now)
+    old_rows, new_rows = read_cells(before), read_cells(now)
     for round in range(first + 1, last + 1):
         left, right = old_rows.get(str(round), {}), new_rows.get(str(round), {})
         # An old run lacks the columns that were added since.
@@ -382,19 +370,3 @@ def _is_saved_epsilon_still_valid(stored: str, computed: str) -> bool:
         return float(computed) <= float(stored)
     except ValueError:
         return False
-
-
-def _diff_parameters(before: Path, now: Path) -> Iterator[str]:
-    """Yield a message for each array that differs between two params.npz files, or if a file cannot be read."""
-    try:
-        with np.load(before, allow_pickle=False) as stored, np.load(now, allow_pickle=False) as computed:
-            # Ignore arrays that the stored file lacks, because earlier releases omitted frozen parameters.
-            for name in sorted(stored):
-                if name not in computed or stored[name].tobytes() != computed[name].tobytes():
-                    yield f"{PARAMS_FILE}: {name} differs"
-    except _UNREADABLE as error:
-        yield f"{PARAMS_FILE}: cannot be read ({error})"
-
-
-def _read_metric_rows_by_round(path: Path) -> dict[str, dict[str, str]]:
-    return {row.get("round", ""): row for row in read_rows(path)}

@@ -57,7 +57,7 @@ def replay(path: str | Path, rounds: int | None = None) -> ReproducibilityCheckR
             f"{folder}: --replay-scalars rebuilds the model from all {last} rounds of the run; remove --rounds"
         )
     try:
-        recorded = read_scalars_sent_by_clients(folder / SCALARS)
+        recorded = read_scalars_sent_by_clients(folder)
     except (OSError, ValueError) as error:
         raise ScenarioError(f"{folder / SCALARS}: cannot be read ({error})") from error
     with loading_saved_scenario(first_format=past.first_format):

@@ -55,7 +55,7 @@ def is_marked(experiment, sizes, folder):
     """Return whether the summary of a run with these cohort sizes warns of its estimate."""
     rows = "".join(f"{round},1.0,{size}\n" for round, size in enumerate(sizes, 1))
     (folder / "rounds.csv").write_text(f"round,{NAME},cohort_size\n{rows}")
-    summary = summarize_sampling_variance(experiment, experiment.sampling_variance, folder / "rounds.csv")
+    summary = summarize_sampling_variance(experiment, experiment.sampling_variance, folder)
     return bool({"unreliable", "missing"} & set(summary[NAME]))
 
 

@@ -87,7 +87,7 @@ def test_callback_error_names_its_line_and_run_can_resume(last: int, tmp_path: P
         PluginError, match=f"round {last}, callback wrong: .*test_notebook.py:{line}: ValueError: no such"
     ):
         fedsim.run(TOY | {"checkpoint": {"every": 2}}, out=tmp_path / "run", callbacks=[wrong])
-    assert count_complete_rounds(tmp_path / "run" / "rounds.csv") == read_summary(tmp_path / "run")["rounds"] == last
+    assert count_complete_rounds(tmp_path / "run") == read_summary(tmp_path / "run")["rounds"] == last
     whole = fedsim.run(TOY, out=tmp_path / "whole")
     assert fedsim.resume(tmp_path / "run").summary["params_sha256"] == whole.summary["params_sha256"]
 

@@ -9,7 +9,7 @@ import pytest
 import fedsim
 from fedsim.analysis.render.markdown import render_markdown
 from fedsim.analysis.results.run_set import RecordedRun, RunSet
-from fedsim.analysis.results.run_sources import describe_run, read_run_folders
+from fedsim.analysis.results.run_sources import read_run_folders
 from fedsim.analysis.views.clients import build_group_tables
 from fedsim.analysis.views.comparison import build_paper_table
 from fedsim.analysis.views.dashboard import Drawing
@@ -24,6 +24,7 @@ from fedsim.service.app import create_app
 from fedsim.service.pages import build_run_page
 from fedsim.service.run_comparison import read_results
 from fedsim.store.database import Store
+from fedsim.store.run_folders import describe_run
 from fedsim.study.reproduce import reproduce
 from tests.compat.conftest import unpack
 from tests.groups.test_reported_numbers import FEW_STEPS, quadratic, read, uniform

@@ -84,6 +84,7 @@ def reproduce(
     from fedsim.analysis.cards.files import HTML_FILE, JSON_FILE, PNG_FILE, SVG_FILE, TEX_FILE
     from fedsim.analysis.results.facts import GENERAL, list_caveats
     from fedsim.cli.study.compare import print_failed_or_empty_runs
+    from fedsim.run_folder.discovery import list_runs
     from fedsim.study.reproduce import load_paper_reproduction_card
     from fedsim.study.reproduce import reproduce as run
     from fedsim.study.seeds import parse_seeds
@@ -127,7 +128,7 @@ def reproduce(
         # The tables of --add already count the quoted runs that diverged.
         runs = tuple(run for run in comparison.entries if not add or run.outcome.curves is None)
         print_failed_or_empty_runs(replace(comparison, entries=runs), setting and f", {setting}")
-    if not quiet and any(result.folder.glob("*/summary.json")):
+    if not quiet and list_runs(result.folder, 1):
         end_study(result.folder)
 
 

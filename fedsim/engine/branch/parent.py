@@ -60,7 +60,7 @@ class Parent:
             raise ScenarioError(f"strategy.name: {text}; start a new run from its weights with `model.init`")
         require_library(run.library, f"{folder} cannot branch, because this machine")
         end = summary.get("rounds", 0)
-        usable = end - 1 if summary.get("status") == "diverged" else count_complete_rounds(folder / ROUNDS_FILE)
+        usable = end - 1 if summary.get("status") == "diverged" else count_complete_rounds(folder)
         location = locate_checkpoints(run.scenario, folder, run.run_id)
         saved = find_newest_checkpoint(location, run.run_id, run.scenario_hash, note, usable + 1)
         require_start(run.branch, saved)

@@ -9,9 +9,10 @@ from fedsim.engine.experiment.components import Experiment
 from fedsim.engine.experiment.variance_estimate import declare_design
 from fedsim.metrics.doubts import IGNORED_DESIGN, REMEMBERED, UNPLANNED_FAILURES
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.sampling_summary import read_columns, summarize_estimates
+from fedsim.metrics.sampling_summary import summarize_estimates
 from fedsim.participation.sampling_design import has_independent_rounds
 from fedsim.plugins.extension_point import is_users
+from fedsim.run_folder.formats.rounds import read_columns
 from fedsim.scenario.doubts import add_remedy, list_remembered_processes
 from fedsim.scenario.numerical_fixes import IS_AFFECTED
 from fedsim.server.sampling_variance import EstimateSamplingVariance
@@ -21,15 +22,16 @@ MAX_SMALL_COHORTS = 0.1
 
 
 def summarize_sampling_variance(
-    experiment: Experiment, plan: EstimateSamplingVariance | str | None, rounds_file: Path
+    experiment: Experiment, plan: EstimateSamplingVariance | str | None, folder: Path
 ) -> dict[str, Any]:
     """Return the metric's entry in a run's summary."""
     if plan is None:
         return {}
     if isinstance(plan, str):
         return {SAMPLING_VARIANCE: {"missing": plan}}
-    doubt = find_design_doubt(experiment) or _find_doubt_in_rounds(experiment, plan, rounds_file)
-    section = summarize_estimates(rounds_file, experiment.rule, plan.assumption, doubt)
+    doubt = find_design_doubt(experiment) or _find_doubt_in_rounds(experiment, plan, folder)
+    (estimates,) = read_columns(folder, SAMPLING_VARIANCE)
+    section = summarize_estimates(estimates, experiment.rule, plan.assumption, doubt)
     if doubt is None and "mean" in section and list_remembered_processes(experiment.scenario):
         section["independent_rounds"] = True
     return {SAMPLING_VARIANCE: section}
@@ -53,8 +55,8 @@ def find_design_doubt(experiment: Experiment) -> str | None:
     return None
 
 
-def _find_doubt_in_rounds(experiment: Experiment, plan: EstimateSamplingVariance, rounds_file: Path) -> str | None:
-    sizes, crashes = read_columns(rounds_file, "cohort_size", "num_crashed")
+def _find_doubt_in_rounds(experiment: Experiment, plan: EstimateSamplingVariance, folder: Path) -> str | None:
+    sizes, crashes = read_columns(folder, "cohort_size", "num_crashed")
     if experiment.scenario.faults is None and any(crashes.values()):
         return UNPLANNED_FAILURES
     # A rule that skips an empty round also leaves out the constant part of its update.

@@ -17,8 +17,8 @@ from fedsim.core.run_files import (
 )
 from fedsim.engine.checkpoint.location import locate_checkpoints
 from fedsim.engine.checkpoint.storage import list_checkpoints
-from fedsim.engine.run.remote_storage import ARCHIVE_FILE
 from fedsim.metrics.output_paths import resolve_run_database_address
+from fedsim.run_folder.archive import ARCHIVE_FILE
 from fedsim.run_folder.copies import relabel_copy, replace_id
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.scenario import Scenario

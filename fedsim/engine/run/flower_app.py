@@ -18,7 +18,7 @@ from fedsim.backends.flower.app_run import run_app
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import EnvironmentInfo, ParticipationProcess
 from fedsim.core.flower_project import read_flower_project
-from fedsim.core.run_files import ROUNDS_FILE, SCENARIO_FILE, SPOOL_FILE, SUMMARY_FILE
+from fedsim.core.run_files import SPOOL_FILE
 from fedsim.engine.run.folder import create_run_folder
 from fedsim.engine.run.run_description import summarize_timing
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted, new_run_id
@@ -28,12 +28,11 @@ from fedsim.participation import ScheduleHash
 from fedsim.participation.selector import reject_adaptive_selector
 from fedsim.run_folder.formats.event_log import EventLog
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
-from fedsim.run_folder.formats.summary import peak_rss_bytes, write_summary
+from fedsim.run_folder.formats.summary import peak_rss_bytes
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, from_dict, slugify
 from fedsim.scenario.checks.features import has_dropouts
 from fedsim.store.sink import DatabaseSink
-from fedsim.system.files import atomic_write
 from fedsim.system.versions import read_package_versions
 
 APP_METRIC_NAMES = {"accuracy": "test_accuracy", "acc": "test_accuracy", "loss": "test_loss"}
@@ -196,7 +195,7 @@ def _run_flower_app_and_save_metrics(
     text = "# a Flower app run by fedsim flower-app; this is not a scenario\n" + json.dumps(
         settings, indent=1, default=str
     )
-    atomic_write(folder.path / SCENARIO_FILE, f"{text}\n".encode())
+    folder.write_scenario(f"{text}\n")
     candidates = (app.config.get(name) for name in NUM_ROUNDS_KEYS)
     expected = next((count for count in candidates if isinstance(count, int) and count > 0), 1)
     recorder = RunEventRecorder([DatabaseSink(store, folder.path / SPOOL_FILE)], EventLog(folder.path))
@@ -220,7 +219,7 @@ def _run_flower_app_and_save_metrics(
     )
     status, seconds = "failed", 0.0
     error: BaseException | None = None
-    with RoundsCsvWriter(folder.path / ROUNDS_FILE, list_csv_columns(CSV_COLUMNS)) as csv:
+    with folder.open_rounds(list_csv_columns(CSV_COLUMNS)) as csv:
         app_recorder = _FlowerAppMetricsWriter(run, csv, recorder, ScheduleHash(num_nodes))
         app_participation = FlowerAppParticipationTracker(process, app_recorder.record_round)
         try:
@@ -258,7 +257,7 @@ def _run_flower_app_and_save_metrics(
         "store": store,
     }
     recorder.flush()
-    recorder.emit(RunEnded(run=run, status=status, summary=write_summary(folder.path / SUMMARY_FILE, summary)))
+    recorder.emit(RunEnded(run=run, status=status, summary=folder.write_summary(summary, checksums=False)))
     recorder.close()
     if error is not None:
         raise error

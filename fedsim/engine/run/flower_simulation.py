@@ -18,6 +18,7 @@ from fedsim.backends.flower.grid import FlowerGrid
 from fedsim.backends.host import HostSettings
 from fedsim.backends.ray.session import START_TIMEOUT_S, open_ray_session, pausing_garbage_collection
 from fedsim.core import ClientData, ClusterLostError
+from fedsim.core.run_files import RAY_LOG
 from fedsim.engine.experiment import Experiment
 from fedsim.system.process_resources import count_usable_cores
 from fedsim.system.signals import get_stop_signals
@@ -59,7 +60,7 @@ def open_flower_grid(
         )
         return
     with open_flower_simulation(
-        experiment.build_host_plan(), experiment.data, num_nodes, folder / "ray.log", notice
+        experiment.build_host_plan(), experiment.data, num_nodes, folder / RAY_LOG, notice
     ) as running:
         yield FlowerGrid(
             running.grid,

@@ -15,6 +15,7 @@ from fedsim.backends.grid import NodeGrid, NoticeCallback, ignore_status_message
 from fedsim.clients import gpu, reproducible_numerics
 from fedsim.core import PeerRule
 from fedsim.core.idle_cores import using_idle_cores
+from fedsim.core.run_files import RAY_LOG
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.run.auto_engine import PRETRAINED_FLOPS, choose_engine
@@ -208,7 +209,7 @@ def _open_ray_backend(
         cores = place_hosts_on_local_gpus(engine, at_most).hosts
     if local:
         reject_hosts_beyond_ram(cores)
-    with nullcontext(ray) if ray is not None else open_ray_session(engine.address, cores, folder / "ray.log", notice):
+    with nullcontext(ray) if ray is not None else open_ray_session(engine.address, cores, folder / RAY_LOG, notice):
         from fedsim.backends.ray.cluster import choose_number_of_hosts, count_hosts_on_idle_resources
         from fedsim.backends.ray.cluster_grid import ClusterGrid
         from fedsim.backends.ray.grid import RayGrid

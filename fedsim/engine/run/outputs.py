@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.run_files import (
-    ROUNDS_FILE,
     SPOOL_FILE,
 )
 from fedsim.data.reading.table_encoding import EncodedTable
@@ -127,7 +126,7 @@ class RunOutputs:
             self.recorder.close()
         # Only now is the database's content final. If the spool still exists, it holds the events that are missing.
         if not is_indexed and not has_undelivered_events(path):
-            rounds = read_round_events(self._run, path / ROUNDS_FILE)
+            rounds = read_round_events(self._run, path)
             # Rounds that were sent again from rounds.csv still lack their vectors.
             rewrite_all = is_restored or bool(summary.get("told_again"))
             resend_rounds_to_database(self.store, self._started, rounds, ended, rewrite_all=rewrite_all)
@@ -140,7 +139,7 @@ class RunOutputs:
         self.recorder.flush()
         if self._destination is not None:
             return 0
-        rounds = read_round_events(self._run, self._folder.path / ROUNDS_FILE)
+        rounds = read_round_events(self._run, self._folder.path)
         missing = find_missing_rounds(self.store, self._run, rounds)
         if missing:
             notice(format_database_gap_warning(self.store, len(missing)), "store")

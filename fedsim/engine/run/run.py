@@ -39,7 +39,7 @@ from fedsim.run_folder.checksums import has_rounds_csv_changed
 from fedsim.run_folder.copies import find_original
 from fedsim.run_folder.discovery import list_runs
 from fedsim.run_folder.formats.client_values import read_client_values
-from fedsim.run_folder.formats.models import read_client_model
+from fedsim.run_folder.formats.models import has_client_models, read_client_model
 from fedsim.run_folder.formats.rounds import count_complete_rounds, read_round_events
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.plugin_files import save_plugin_traceback
@@ -230,7 +230,7 @@ class Run:
         """
         # Only a run without a server measures the distance.
         has_peers = "consensus_distance" in self.summary.get("final", {})
-        if has_peers and (self.folder / PARAMS_FILE).is_file() and not (self.folder / CLIENT_MODELS_FILE).is_file():
+        if has_peers and self.summary.get("params_sha256") and not has_client_models(self.folder):
             raise ScenarioError(
                 f"strategy: this gossip run has no {CLIENT_MODELS_FILE}, because an earlier release wrote it; "
                 f"read the client's row of the array `nodes` in {self.folder / PARAMS_FILE}"
@@ -497,7 +497,7 @@ def open_existing_run(
             check_checkpoint_path(scenario)
         # A strategy with internal state cannot use a checkpoint, although earlier releases wrote them.
         first_unusable = previous.find_round_to_rerun_when_extending(scenario) if scenario.strategy.resumable else 0
-        recorded_rounds = count_complete_rounds(folder.path / ROUNDS_FILE)
+        recorded_rounds = count_complete_rounds(folder.path)
         # `before` is exclusive. A checkpoint can be used only if rounds.csv reaches its round.
         before = recorded_rounds + 1 if first_unusable is None else min(recorded_rounds + 1, first_unusable)
         session.restored_checkpoint = find_newest_checkpoint(
@@ -562,4 +562,4 @@ def _rebuild_run_events(
         store=store,
     )
     ended = RunEnded(run=previous.run_id, status=str(summary["status"]), summary=summary)
-    return started, read_round_events(previous.run_id, folder / ROUNDS_FILE), ended
+    return started, read_round_events(previous.run_id, folder), ended

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import os
 import statistics
 from collections.abc import Iterable, Mapping
@@ -18,6 +17,7 @@ from fedsim.models.lora import find_lora
 from fedsim.participation.traces.nesting import compute_time_online
 from fedsim.run_folder.formats.branch import BranchPoint
 from fedsim.run_folder.formats.population import write_population
+from fedsim.run_folder.formats.rounds import read_cells
 from fedsim.scenario import Scenario, explain_missing_participants
 from fedsim.scenario.error_messages import escape_control_characters
 from fedsim.system.versions import read_package_versions
@@ -122,19 +122,18 @@ _ABSENCES = {
 }
 
 
-def explain_run_without_participants(rows: Path, scenario: Scenario, num_clients: int) -> str | None:
+def explain_run_without_participants(folder: Path, scenario: Scenario, num_clients: int) -> str | None:
     """Return a warning with the likely cause if no client took part in any round of a run. Otherwise return None."""
     rounds = 0
     has_available = False
     absent = dict.fromkeys(_ABSENCES, 0.0)
-    with open(rows, newline="", encoding="utf-8") as file:
-        for row in csv.DictReader(file):
-            if float(row["cohort_size"]) > 0:
-                return None
-            rounds += 1
-            has_available |= float(row.get("num_available") or 0) > 0
-            for name in absent:
-                absent[name] += float(row.get(name) or 0)
+    for row in read_cells(folder).values():
+        if float(row["cohort_size"]) > 0:
+            return None
+        rounds += 1
+        has_available |= float(row.get("num_available") or 0) > 0
+        for name in absent:
+            absent[name] += float(row.get(name) or 0)
     if not rounds:
         return None
     cause = explain_missing_participants(scenario, num_clients)

@@ -45,7 +45,6 @@ from fedsim.engine.run.doubts import build_doubt_notices
 from fedsim.engine.run.model_files import write_model_files
 from fedsim.engine.run.open_backend import create_training_loop, open_training_backend
 from fedsim.engine.run.outputs import RunOutputs
-from fedsim.engine.run.remote_storage import upload_run_files
 from fedsim.engine.run.run_description import (
     describe_branch,
     describe_machine,
@@ -59,6 +58,7 @@ from fedsim.metrics.registry import find_metric
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.console import ConsoleSink
 from fedsim.participation import compute_running_hash
+from fedsim.run_folder.archive import upload_run_files
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 from fedsim.run_folder.formats.summary import peak_rss_bytes
 from fedsim.run_folder.writer import RunFolder
@@ -255,7 +255,7 @@ class RunSession:
             if requested != "cpu":
                 self._check_versions_against_checkpoint(["device"])
             reported = list_reported_metrics(*self.experiment.list_used_features_and_metrics())
-            self.csv = csv = RoundsCsvWriter(self.folder.path / ROUNDS_FILE, list_csv_columns(reported))
+            self.csv = csv = self.folder.open_rounds(list_csv_columns(reported))
             stack.callback(csv.close)
             overlap = None
             if isinstance(grid, WorkerPoolGrid):  # The driver is idle while the hosts train, so it can evaluate.
@@ -307,8 +307,8 @@ class RunSession:
                     with suppress(FedsimError):  # If a host was lost, its models are unavailable.
                         self.results = loop.collect_final_models()
             if loop.all_rounds_empty and loop.last_round:
-                rows, count = self.folder.path / ROUNDS_FILE, self.experiment.population.num_clients
-                self.empty_run_warning = explain_run_without_participants(rows, self.scenario, count)
+                count = self.experiment.population.num_clients
+                self.empty_run_warning = explain_run_without_participants(self.folder.path, self.scenario, count)
                 if self.empty_run_warning is not None:
                     self._notice(self.empty_run_warning, kind="empty", round=loop.last_round)
             if loop.stop_reason is not None:

@@ -8,9 +8,6 @@ from typing import TYPE_CHECKING, Any
 from fedsim.clients import reproducible_numerics
 from fedsim.clients.kernels.native.library import describe_vectors
 from fedsim.core.config.input_files import HashedInputFile
-from fedsim.core.run_files import (
-    ROUNDS_FILE,
-)
 from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.engine.experiment.sampling_variance import summarize_sampling_variance
 from fedsim.engine.round.plugin_metrics import REPLACED
@@ -86,7 +83,7 @@ def build_summary(session: RunSession, status: str, error: str | None) -> dict[s
         **({"judged": dict(per_client.description)} if (per_client := experiment.client_evaluation) else {}),
         "probe": loop.latest_results.get("probe", {}) if loop else {},
         **(
-            summarize_sampling_variance(experiment, experiment.sampling_variance, session.folder.path / ROUNDS_FILE)
+            summarize_sampling_variance(experiment, experiment.sampling_variance, session.folder.path)
             if has_built_in
             else {}
         ),

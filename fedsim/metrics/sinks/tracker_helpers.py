@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import ScenarioError
+from fedsim.core.run_files import ROUNDS_FILE
 from fedsim.metrics.events import RunStarted
 from fedsim.metrics.passwords import hide_passwords
 
@@ -25,7 +26,7 @@ def check_tracker_before_training(check: Callable[[], object], run_folder: Path)
     try:
         check()
     except ScenarioError as error:
-        if not (run_folder / "rounds.csv").exists():
+        if not (run_folder / ROUNDS_FILE).exists():
             raise
         log.warning("%s (the resumed run continues)", error)
 

@@ -7,7 +7,9 @@ clients without state that use the server's model k; there is only model 0 unles
 
 from __future__ import annotations
 
+import filecmp
 import hashlib
+import zlib
 from collections.abc import Iterator
 from operator import index
 from pathlib import Path
@@ -29,6 +31,7 @@ CLIENT_ID_FIELD = "client id"
 """The name of the field in clients.npy that holds the client's id. Its space keeps it apart from tensor names."""
 _MAX_HEADER = 1 << 26
 """The size limit for the .npy header. It names every tensor, so NumPy's default is too small for large models."""
+NPZ_ERRORS = (OSError, ValueError, KeyError, EOFError, BadZipFile, zlib.error, NotImplementedError)
 Records = npt.NDArray[np.void]
 
 
@@ -97,3 +100,28 @@ def read_params(folder: Path) -> dict[str, npt.NDArray[Any]]:
         raise ScenarioError(f"{path}: is missing; finish the run with `fedsim resume {folder}`") from None
     except (OSError, ValueError, EOFError, BadZipFile) as error:
         raise ScenarioError(f"{path}: is damaged; restore it, or run the scenario again") from error
+
+
+def diff_params(before: Path, now: Path) -> Iterator[str]:
+    """Yield a message for each array that differs between two folders' models, or if a file cannot be read."""
+    try:
+        with (
+            np.load(before / PARAMS_FILE, allow_pickle=False) as stored,
+            np.load(now / PARAMS_FILE, allow_pickle=False) as computed,
+        ):
+            # Ignore arrays that the stored file lacks, because earlier releases omitted frozen parameters.
+            for name in sorted(stored):
+                if name not in computed or stored[name].tobytes() != computed[name].tobytes():
+                    yield f"{PARAMS_FILE}: {name} differs"
+    except NPZ_ERRORS as error:
+        yield f"{PARAMS_FILE}: cannot be read ({error})"
+
+
+def has_client_models(folder: Path) -> bool:
+    """Return whether a run has saved tensors of single clients."""
+    return (folder / CLIENT_MODELS_FILE).is_file()
+
+
+def have_same_client_models(before: Path, now: Path) -> bool:
+    """Return whether the folder `now` has the clients' tensors that `before` has."""
+    return has_client_models(now) and filecmp.cmp(before / CLIENT_MODELS_FILE, now / CLIENT_MODELS_FILE, shallow=False)

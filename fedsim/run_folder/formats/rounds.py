@@ -11,6 +11,7 @@ import io
 import math
 import os
 from collections.abc import Iterable, Mapping, Sequence, Set
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -245,18 +246,30 @@ def _are_cells_numeric(cells: Iterable[str]) -> bool:
     return True
 
 
-def count_complete_rounds(path: Path) -> int:
+def count_complete_rounds(folder: Path) -> int:
     """Return how many consecutive rounds, starting at round 1, have a complete row in a rounds.csv file."""
-    return _count_consecutive_rounds(read_rows(path))
+    return _count_consecutive_rounds(read_rows(folder / ROUNDS_FILE))
+
+
+def count_lines(folder: Path) -> int:
+    """Return the number of rows without checking them, which is quick enough to show a run's progress."""
+    with suppress(OSError):
+        return max(0, (folder / ROUNDS_FILE).read_bytes().count(b"\n") - 1)
+    return 0
+
+
+def read_cells(folder: Path) -> dict[str, dict[str, str]]:
+    """Return the text of a run's rows by round and column."""
+    return {row.pop("round", ""): row for row in read_rows(folder / ROUNDS_FILE)}
 
 
 def _count_consecutive_rounds(rows: Sequence[Mapping[str, str]]) -> int:
     return next((index for index, row in enumerate(rows) if row.get("round") != str(index + 1)), len(rows))
 
 
-def read_round_events(run: str, path: Path) -> list[RoundDone]:
+def read_round_events(run: str, folder: Path) -> list[RoundDone]:
     """Read a rounds.csv file, and return one `RoundDone` event per row."""
-    rows = read_rows(path)
+    rows = read_rows(folder / ROUNDS_FILE)
     names = [name for name in (rows[0] if rows else ()) if name != "round"]
     return [
         RoundDone(run=run, round=int(row["round"]), values={name: float(row[name]) for name in names if row[name]})
@@ -280,3 +293,17 @@ def read_rounds_csv(folder: str | Path) -> pd.DataFrame:
         {name: [float(cell or "nan") for cell in column] for name, column in zip(header, columns, strict=True)}
     )
     return frame.astype({"round": "int64"})
+
+
+def read_columns(folder: Path, *names: str) -> list[dict[int, float]]:
+    """Return the values of some metrics by round, as far as the file has them."""
+    found: list[dict[int, float]] = [{} for _ in names]
+    with suppress(OSError, ValueError, csv.Error), open(folder / ROUNDS_FILE, newline="", encoding="utf-8") as file:
+        rows = csv.reader(file)
+        header = next(rows, [])
+        columns = [(header.index(name), values) for name, values in zip(names, found, strict=True) if name in header]
+        for row in rows:
+            for column, values in columns:
+                if len(row) > column and row[column]:
+                    values[int(row[0])] = float(row[column])
+    return found

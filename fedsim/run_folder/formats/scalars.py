@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.core.run_files import SCALARS
 from fedsim.system.files import atomic_write, reporting_disk_errors
 
 HEADER = "round,client,scalars\n"
@@ -64,7 +65,7 @@ def _read_complete_lines(path: Path) -> list[str]:
     return [line for line in path.read_text(encoding="utf-8").splitlines(keepends=True)[1:] if line.endswith("\n")]
 
 
-def read_scalars_sent_by_clients(path: Path) -> Mapping[tuple[int, int], Numbers]:
+def read_scalars_sent_by_clients(folder: Path) -> Mapping[tuple[int, int], Numbers]:
     """Read scalars.csv, and return the numbers that the clients sent, by (round, client).
 
     The file is written when each client sends only a few numbers (scalars) to the server instead of a model update.
@@ -74,7 +75,7 @@ def read_scalars_sent_by_clients(path: Path) -> Mapping[tuple[int, int], Numbers
     ValueError : a line is malformed.
     """
     scalars = {}
-    for line in _read_complete_lines(path):
+    for line in _read_complete_lines(folder / SCALARS):
         round, client, numbers = line.rstrip("\n").split(",")
         scalars[int(round), int(client)] = np.array(numbers.split(), np.float32)
     return scalars

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from threading import Event, Thread
 from time import monotonic
 
 from fedsim.metrics.sinks.console import format_duration
+from fedsim.run_folder.formats.rounds import count_lines
 
 INTERVAL_S = 20.0
 
@@ -34,7 +35,7 @@ class Progress:
 
     def add(self, folder: Path, rounds: int, *, resumes: bool) -> None:
         """Watch a run that is about to be trained."""
-        done = min(_count_rounds(folder), rounds - 1) if resumes else 0
+        done = min(count_lines(folder), rounds - 1) if resumes else 0
         self._planned -= done
         self._expected[folder] = range(done, rounds)
 
@@ -48,7 +49,7 @@ class Progress:
         expected = dict(self._expected)
         done = 0
         for folder, rounds in expected.items():
-            count = 0 if folder in self._finished else _count_rounds(folder)
+            count = 0 if folder in self._finished else count_lines(folder)
             # A whole run that has not been reported as finished is an earlier one, which will be overwritten.
             done += len(rounds) if folder in self._finished else (count - rounds.start) * (count in rounds)
         total = max(self._planned, sum(map(len, expected.values())))
@@ -75,9 +76,3 @@ class Progress:
         finally:
             ended.set()
             thread.join()
-
-
-def _count_rounds(folder: Path) -> int:
-    with suppress(OSError):
-        return max(0, (folder / "rounds.csv").read_bytes().count(b"\n") - 1)
-    return 0

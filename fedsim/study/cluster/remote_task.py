@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from fedsim.analysis.run_result import RunResult
 from fedsim.backends.ray.version_check import read_software_versions
 from fedsim.core.config.input_files import using_transferred_files
-from fedsim.core.run_files import CHECKPOINT_FOLDER, LOCK_FILE, SPOOL_FILE
+from fedsim.core.run_files import CHECKPOINT_FOLDER, LOCK_FILE, MEMORY_FOLDER, SPOOL_FILE
 from fedsim.engine.round.pausable_training import Suspendable
 from fedsim.run_folder.metadata import RunMetadata
 from fedsim.scenario.plugins import record_in_memory_plugins
@@ -27,8 +27,6 @@ from fedsim.study.run_execution import JobsByIndex, SequentialScenarioRunner
 from fedsim.study.run_warnings import RunWarning, read_warning
 from fedsim.system.signals import Stopped, get_stop_signals
 
-MEMORY_FOLDER = "memory"
-"""The folder of `memory.tier: disk`. It is not transferred, because checkpoints hold the same data."""
 MAX_REPORTING_SHARE = 0.05
 """A run with large checkpoints reports less often, so that reporting takes at most this share of its time."""
 

@@ -7,10 +7,7 @@ it receives, so that the stored run looks as if it had trained here.
 
 from __future__ import annotations
 
-import json
 import logging
-import os
-import re
 import tempfile
 from collections import deque
 from collections.abc import Iterable, Mapping
@@ -24,48 +21,43 @@ from fedsim.core import FedsimError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.run_files import (
     CHECKPOINT_FOLDER,
-    CODE_FOLDER,
-    ERROR_LOG,
-    HIDDEN_EVENT_LOG,
-    LOCK_FILE,
-    METADATA_FILE,
-    RUN_OUTPUT_NAMES,
-    SCENARIO_FILE,
     SPOOL_FILE,
-    SUMMARY_FILE,
 )
 from fedsim.engine.checkpoint.location import locate_checkpoints
 from fedsim.engine.run.copies import separate_copy
 from fedsim.metrics.config import MetricsConfig, SinkConfig
 from fedsim.metrics.event_json import event_from_json
 from fedsim.metrics.events import Event, RunEnded, RunStarted, new_run_id
-from fedsim.metrics.output_paths import OriginalRunPaths, resolve_run_database_address
+from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.passwords import hide_passwords
 from fedsim.metrics.recorder import RemoteEventRecorder
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.spool import HEADER_START
-from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.run_folder.copies import find_original
-from fedsim.run_folder.formats.event_log import hide_log, locate_file
-from fedsim.run_folder.formats.summary import write_summary
+from fedsim.run_folder.formats.event_log import hide_log, reveal_log
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 from fedsim.run_folder.state import has_scenario
+from fedsim.run_folder.transfer import (
+    get_sent_run_id,
+    publish_summary,
+    read_for_worker,
+    replace_yaml_sections,
+    save_sent_traceback,
+    stage_summary,
+    write_from_worker,
+)
 from fedsim.run_folder.writer import RunFolder
-from fedsim.scenario import RayEngine, Scenario, dump, to_mapping
-from fedsim.scenario.plugins import collect_plugin_sources, record_in_memory_plugins, run_used_same_plugin_objects
+from fedsim.scenario import RayEngine, Scenario
+from fedsim.scenario.plugins import record_in_memory_plugins, run_used_same_plugin_objects
 from fedsim.scenario.sections import Device, to_serial_engine
 from fedsim.store.sink import LocalBufferFileSink, write_spool_file_to_database
-from fedsim.study.cluster.remote_task import MEMORY_FOLDER, RunReport
+from fedsim.study.cluster.remote_task import RunReport
 from fedsim.study.run_execution import ExecutableRun, with_shared_results_database
-from fedsim.system.files import TEMPORARY_SUFFIX, atomic_write, reporting_disk_errors
+from fedsim.system.files import reporting_disk_errors
 from fedsim.system.remote_checkpoint_folder import is_url
 
 log = logging.getLogger(__name__)
 
-DRIVER_SECTIONS = ("engine", "metrics", "checkpoint", "folder")
-"""The sections in which the worker's scenario differs. The scenario hash is the same."""
-DRIVER_OUTPUTS = (LOCK_FILE, HIDDEN_EVENT_LOG, MEMORY_FOLDER, "spool", "tensorboard", "wandb")
-"""The beginnings of the names in a run folder that stay on the driver."""
 MAX_CLOSING_RUNS = 8
 """The sinks of this many runs may be finishing at a time. A tracker takes seconds for each run."""
 CLOSE_TIMEOUT_S = 120.0
@@ -115,8 +107,13 @@ class Deliveries:
         """Let the sinks of the run in `folder` finish."""
         if len(self._closing) == MAX_CLOSING_RUNS:
             self._closing.popleft()[1].result()
-        closed = self._threads.submit(lambda: [recorder.close(CLOSE_TIMEOUT_S) for recorder in recorders])
-        self._closing.append((folder, closed))
+
+        def close() -> None:
+            for recorder in recorders:
+                recorder.close(CLOSE_TIMEOUT_S)
+            reveal_log(folder)
+
+        self._closing.append((folder, self._threads.submit(close)))
 
     def wait_for(self, folder: Path) -> None:
         """Wait for the sinks of an earlier attempt of a run."""
@@ -146,14 +143,12 @@ class ReturnedRun:
         run = None if self.job.overwrite else self._read_stored_id()
         if run is None or not run_used_same_plugin_objects(run, self._scenario):
             return {}
+        self._deliveries.wait_for(self._folder)
         if (original := find_original(self._folder)) is not None:
             run = new_run_id()
             separate_copy(self._folder, original, self._scenario, run)
             record_in_memory_plugins(run, self._scenario)
-        files = {name: path.read_bytes() for name, path in self._list_files(run).items()}
-        if SUMMARY_FILE in files:
-            files[SUMMARY_FILE] = hide_passwords(files[SUMMARY_FILE].decode(errors="replace")).encode()
-        return files | _replace_sections(files, worker_scenario)
+        return read_for_worker(self._folder, self._locate_checkpoints(run), worker_scenario)
 
     def store(self, report: RunReport) -> None:
         """Update the folder and deliver the new events. Wherever this process is killed, the run can continue.
@@ -164,8 +159,8 @@ class ReturnedRun:
         DiskError : the disk is full, or the folder cannot be written.
         """
         has_trained = report.status == "running" or bool(report.events)
-        if not has_trained and self._folder.is_dir() and (traceback := report.files.get(ERROR_LOG)):
-            atomic_write(self._folder / ERROR_LOG, traceback)
+        if not has_trained:
+            save_sent_traceback(self._folder, report.files)
         # If a report was lost, the last one brings everything.
         if not has_trained or report.events_start > self._events_end:
             return
@@ -180,7 +175,7 @@ class ReturnedRun:
         if self._recorders is not None:
             self._deliveries.close_later(self._folder, self._recorders)
         if self._lock is not None:
-            self._lock.release()
+            self._lock.release(has_open_sinks=True)
         self._recorders = self._lock = None
 
     def _read_stored_id(self) -> str | None:
@@ -189,27 +184,15 @@ class ReturnedRun:
                 return RunMetadata.read(self._folder).run
         return None
 
-    def _locate(self, name: str, run: str) -> Path:
-        top, _, rest = name.partition("/")
-        if top == CHECKPOINT_FOLDER and isinstance(base := locate_checkpoints(self._scenario, self._folder, run), Path):
-            return base / rest
-        return locate_file(self._folder, name)
-
-    def _list_files(self, run: str) -> dict[str, Path]:
-        """Return the stored files that a worker has written, by their names in its folder."""
-        files: dict[str, Path] = {}
-        for name in RUN_OUTPUT_NAMES:
-            if not name.startswith(DRIVER_OUTPUTS):
-                top = self._locate(name, run)
-                paths = filter(Path.is_file, (top, *top.rglob("*")))
-                files |= {(name / path.relative_to(top)).as_posix(): path for path in paths}
-        return files
+    def _locate_checkpoints(self, run: str) -> Path:
+        location = locate_checkpoints(self._scenario, self._folder, run)
+        return location if isinstance(location, Path) else self._folder / CHECKPOINT_FOLDER
 
     def _claim_folder(self, run: str) -> None:
         self._deliveries.wait_for(self._folder)
         self._folder.mkdir(parents=True, exist_ok=True)
         self._lock = RunFolder(self._folder)
-        (self._folder / SUMMARY_FILE).unlink(missing_ok=True)
+        self._lock.remove_summary()
         if run != self._read_stored_id():
             self._lock.clear()
         hide_log(self._folder, self._scenario.metrics)
@@ -217,38 +200,21 @@ class ReturnedRun:
         self.job = replace(self.job, overwrite=False)
 
     def _write_files(self, received: Mapping[str, bytes | None]) -> None:
-        files = {name: content for name, content in received.items() if content is not None and name != SUMMARY_FILE}
-        run = json.loads(files[METADATA_FILE])["run"]
+        run = get_sent_run_id(received)
         if self._lock is None:
             self._claim_folder(run)
-        files |= _replace_sections(files, self._scenario, began=OriginalRunPaths.read(self._folder))
-        for name, source in collect_plugin_sources(self._scenario).items():
-            if f"{CODE_FOLDER}/{name}" not in files and source.is_file():
-                files[f"{CODE_FOLDER}/{name}"] = source.read_bytes()
-        # The scenario marks the folder as a run's, and a checkpoint needs the rounds before it.
-        for name in sorted(files, key=lambda name: (name != SCENARIO_FILE, name.count("/"), name)):
-            path = self._locate(name, run)
-            path.parent.mkdir(parents=True, exist_ok=True)
-            atomic_write(path, files[name])
-        for name, path in self._list_files(run).items():
-            if name not in received and name not in files:
-                path.unlink()
-                for parent in path.parents[: name.count("/")]:
-                    with suppress(OSError):
-                        parent.rmdir()
+        write_from_worker(self._folder, self._locate_checkpoints(run), received, self._scenario)
 
     def _deliver(self, received: list[Event]) -> None:
         store = resolve_run_database_address(self._folder, self._scenario.metrics.store)
-        pending_summary = self._folder / f".{SUMMARY_FILE}{TEMPORARY_SUFFIX}"
         events: list[Event] = []
         for event in received:
             if isinstance(event, RunStarted):
                 events.append(
-                    replace(event, scenario=_replace_yaml_sections(event.scenario, self._scenario), store=store)
+                    replace(event, scenario=replace_yaml_sections(event.scenario, self._scenario), store=store)
                 )
             elif isinstance(event, RunEnded):
-                changes = {"store": store, CHECKSUMS_KEY: compute_file_checksums(self._folder)}
-                events.append(replace(event, summary=write_summary(pending_summary, {**event.summary, **changes})))
+                events.append(replace(event, summary=stage_summary(self._folder, {**event.summary, "store": store})))
             else:
                 events.append(event)
         spool = LocalBufferFileSink(store, self._folder / SPOOL_FILE)
@@ -262,7 +228,7 @@ class ReturnedRun:
         if any(isinstance(event, RunEnded) for event in events):
             # The summary marks the run as finished, so it appears once the events are safe.
             service.flush()
-            os.replace(pending_summary, self._folder / SUMMARY_FILE)
+            publish_summary(self._folder)
         for event in events:
             trackers.emit(event)
         self._deliveries.write_to_database(self._folder / SPOOL_FILE, store)
@@ -276,24 +242,6 @@ class ReturnedRun:
             except FedsimError as error:
                 log.warning("%s: %s; the run is stored without this sink", self._folder, error)
         return RemoteEventRecorder(replace(metrics, sinks=()).open(self._folder)), RemoteEventRecorder(trackers)
-
-
-def _replace_sections(files: Mapping[str, bytes], scenario: Scenario, **changes: Any) -> dict[str, bytes]:
-    """Return a run's two records of its scenario with the `DRIVER_SECTIONS` of `scenario`.
-
-    The other sections stay as they are, because an earlier release may have written them.
-    """
-    metadata = json.loads(files[METADATA_FILE]) | changes
-    metadata["scenario"] |= {key: value for key, value in to_mapping(scenario).items() if key in DRIVER_SECTIONS}
-    text = _replace_yaml_sections(files[SCENARIO_FILE].decode(errors="replace"), scenario)
-    return {SCENARIO_FILE: text.encode(), METADATA_FILE: json.dumps(metadata, indent=1).encode()}
-
-
-def _replace_yaml_sections(text: str, scenario: Scenario) -> str:
-    section = re.compile(rf"^({'|'.join(DRIVER_SECTIONS)}):.*\n(?: .*\n|\n)*", re.MULTILINE)
-    new = {match[1]: match[0] for match in section.finditer(dump(scenario))}
-    text = section.sub(lambda match: new.pop(match[1], ""), text)
-    return text + "".join(new.values())
 
 
 def _point_scenario_to_study_database(job: ExecutableRun) -> Scenario:

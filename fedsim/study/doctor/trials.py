@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.engine.run.temporary_folder import temporary_run_folder
+from fedsim.run_folder.formats.models import read_params
 from fedsim.study.doctor.machine import confirm_real_gpu
 from fedsim.study.doctor.processes import attempt
 from fedsim.study.doctor.report import Outcome, describe_error
@@ -82,7 +83,6 @@ class DeviceResults:
 
 def train(name: str, engine: Mapping[str, Any], **client: Any) -> Result:
     """Run one trial in a temporary folder."""
-    from fedsim.core.run_files import PARAMS_FILE
     from fedsim.engine.run.run import execute_run
     from fedsim.scenario import from_dict
 
@@ -91,8 +91,7 @@ def train(name: str, engine: Mapping[str, Any], **client: Any) -> Result:
     try:
         with temporary_run_folder("fedsim-doctor-") as folder:
             run = execute_run(from_dict(scenario), out=folder)
-            with np.load(run.folder / PARAMS_FILE) as arrays:
-                parts = [arrays[tensor].ravel() for tensor in arrays.files]
+            parts = [tensor.ravel() for tensor in read_params(run.folder).values()]
     except Exception as error:
         return describe_error(error)
     return Trained(np.concatenate(parts), run.final["test_loss"], run.summary["engine"]["training"])

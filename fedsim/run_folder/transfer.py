@@ -1,0 +1,127 @@
+"""Exchange a run's files between its folder on a study's driver and a worker on another machine.
+
+`checkpoints` is the driver's folder for what the worker has in its own `checkpoints/`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from fedsim.core.run_files import (
+    CHECKPOINT_FOLDER,
+    CODE_FOLDER,
+    ERROR_LOG,
+    HIDDEN_EVENT_LOG,
+    LOCK_FILE,
+    MEMORY_FOLDER,
+    METADATA_FILE,
+    RUN_OUTPUT_NAMES,
+    SCENARIO_FILE,
+    SUMMARY_FILE,
+)
+from fedsim.metrics.output_paths import OriginalRunPaths
+from fedsim.metrics.passwords import hide_passwords
+from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
+from fedsim.run_folder.formats.event_log import locate_file
+from fedsim.run_folder.formats.summary import write_summary
+from fedsim.scenario import Scenario, dump, to_mapping
+from fedsim.scenario.plugins import collect_plugin_sources
+from fedsim.system.files import TEMPORARY_SUFFIX, atomic_write
+
+DRIVER_SECTIONS = ("engine", "metrics", "checkpoint", "folder")
+"""The sections in which the worker's scenario differs. The scenario hash is the same."""
+DRIVER_OUTPUTS = (LOCK_FILE, HIDDEN_EVENT_LOG, MEMORY_FOLDER, "spool", "tensorboard", "wandb")
+"""The beginnings of the names in a run folder that stay on the driver."""
+_STAGED_SUMMARY = f".{SUMMARY_FILE}{TEMPORARY_SUFFIX}"
+SentFiles = Mapping[str, bytes | None]
+"""A worker's files by name. None stands for one that it has sent before."""
+
+
+def read_for_worker(folder: Path, checkpoints: Path, worker_scenario: Scenario) -> dict[str, bytes]:
+    """Return the files from which a worker continues the run."""
+    files = {name: path.read_bytes() for name, path in _list_files(folder, checkpoints).items()}
+    if SUMMARY_FILE in files:
+        files[SUMMARY_FILE] = hide_passwords(files[SUMMARY_FILE].decode(errors="replace")).encode()
+    return files | _replace_sections(files, worker_scenario)
+
+
+def get_sent_run_id(received: SentFiles) -> str:
+    """Return the id of the run that a worker's files belong to."""
+    return str(json.loads(received[METADATA_FILE] or "")["run"])
+
+
+def write_from_worker(folder: Path, checkpoints: Path, received: SentFiles, scenario: Scenario) -> None:
+    """Make the folder equal to the worker's, but for the summary and the driver's sections of the `scenario`."""
+    files = {name: content for name, content in received.items() if content is not None and name != SUMMARY_FILE}
+    files |= _replace_sections(files, scenario, began=OriginalRunPaths.read(folder))
+    for name, source in collect_plugin_sources(scenario).items():
+        if f"{CODE_FOLDER}/{name}" not in files and source.is_file():
+            files[f"{CODE_FOLDER}/{name}"] = source.read_bytes()
+    # The scenario marks the folder as a run's, and a checkpoint needs the rounds before it.
+    for name in sorted(files, key=lambda name: (name != SCENARIO_FILE, name.count("/"), name)):
+        path = _locate(folder, checkpoints, name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        atomic_write(path, files[name])
+    for name, path in _list_files(folder, checkpoints).items():
+        if name not in received and name not in files:
+            path.unlink()
+            for parent in path.parents[: name.count("/")]:
+                with suppress(OSError):
+                    parent.rmdir()
+
+
+def save_sent_traceback(folder: Path, received: SentFiles) -> None:
+    """Keep the traceback of a run that failed before it trained."""
+    if folder.is_dir() and (traceback := received.get(ERROR_LOG)):
+        atomic_write(folder / ERROR_LOG, traceback)
+
+
+def stage_summary(folder: Path, summary: Mapping[str, Any]) -> dict[str, Any]:
+    """Write the summary under a temporary name, with the checksums of the driver's files, and return it."""
+    return write_summary(folder / _STAGED_SUMMARY, {**summary, CHECKSUMS_KEY: compute_file_checksums(folder)})
+
+
+def publish_summary(folder: Path) -> None:
+    """Mark the run as ended."""
+    os.replace(folder / _STAGED_SUMMARY, folder / SUMMARY_FILE)
+
+
+def _locate(folder: Path, checkpoints: Path, name: str) -> Path:
+    top, _, rest = name.partition("/")
+    return checkpoints / rest if top == CHECKPOINT_FOLDER else locate_file(folder, name)
+
+
+def _list_files(folder: Path, checkpoints: Path) -> dict[str, Path]:
+    """Return the stored files that a worker has written, by their names in its folder."""
+    files: dict[str, Path] = {}
+    for name in RUN_OUTPUT_NAMES:
+        if not name.startswith(DRIVER_OUTPUTS):
+            top = _locate(folder, checkpoints, name)
+            paths = filter(Path.is_file, (top, *top.rglob("*")))
+            files |= {(name / path.relative_to(top)).as_posix(): path for path in paths}
+    return files
+
+
+def _replace_sections(files: Mapping[str, bytes], scenario: Scenario, **changes: Any) -> dict[str, bytes]:
+    """Return a run's two records of its scenario with the `DRIVER_SECTIONS` of `scenario`.
+
+    The other sections stay as they are, because an earlier release may have written them.
+    """
+    metadata = json.loads(files[METADATA_FILE]) | changes
+    metadata["scenario"] |= {key: value for key, value in to_mapping(scenario).items() if key in DRIVER_SECTIONS}
+    text = replace_yaml_sections(files[SCENARIO_FILE].decode(errors="replace"), scenario)
+    return {SCENARIO_FILE: text.encode(), METADATA_FILE: json.dumps(metadata, indent=1).encode()}
+
+
+def replace_yaml_sections(text: str, scenario: Scenario) -> str:
+    """Return a scenario's text with the `DRIVER_SECTIONS` of `scenario`."""
+    section = re.compile(rf"^({'|'.join(DRIVER_SECTIONS)}):.*\n(?: .*\n|\n)*", re.MULTILINE)
+    new = {match[1]: match[0] for match in section.finditer(dump(scenario))}
+    text = section.sub(lambda match: new.pop(match[1], ""), text)
+    return text + "".join(new.values())
