@@ -221,9 +221,9 @@ class ConsoleSink(Sink):
 
 def format_run_start_line(event: RunStarted) -> str:
     """Return the one-line description that is printed when a run starts."""
-    return (
-        f"{event.name}: {event.strategy}, {event.num_clients} clients, {event.rounds} rounds, seed {event.seed}"
-    ).replace("\n", " ")
+    clients = f"{event.num_clients} client{'s' * (event.num_clients != 1)}"
+    rounds = f"{event.rounds} round{'s' * (event.rounds != 1)}"
+    return f"{event.name}: {event.strategy}, {clients}, {rounds}, seed {event.seed}".replace("\n", " ")
 
 
 def format_run_result(
@@ -234,7 +234,8 @@ def format_run_result(
     `latest` holds the last round's metrics.
     """
     took = f" in {format_duration(end.wall_time - start.wall_time)}" if start else ""
-    lines = [f"{end.status} after {end.summary.get('rounds', '?')} rounds{took}"]
+    rounds = end.summary.get("rounds", "?")
+    lines = [f"{end.status} after {rounds} round{'s' * (rounds != 1)}{took}"]
     final = _select_numeric_metrics(end.summary.get("final", {}))
     detail = _DETAIL_IF_PRIVATE if is_global_model_untrained(end.summary) else _DETAIL
     shown = {name: value for name, value in final.items() if not detail.fullmatch(name) and not is_tenth(name)}
