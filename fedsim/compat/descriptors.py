@@ -102,9 +102,10 @@ class HiddenField(HiddenHelper):
 class OwnField:
     """A user's dataclass field with an old name. It hides the inherited alias, also if it has no default."""
 
-    def __init__(self, name: str, default: Any) -> None:
+    def __init__(self, name: str, default: Any, *, was_misread: bool) -> None:
         self.name = name
         self.default = default
+        self.was_misread = was_misread
 
     def __get__(self, instance: object, owner: type) -> Any:
         return _read_field(instance, self.name, self.default)

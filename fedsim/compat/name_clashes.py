@@ -26,6 +26,7 @@ from fedsim.compat.signatures import (
     count_equal_names,
     find_own_callers,
     get_function,
+    list_users_members,
     mentions,
     read_signature,
 )
@@ -191,7 +192,15 @@ def find_own_field(cls: type, base: type, old: str, new: str) -> OwnField | None
         return member
     if declared.stated_built_in is not False and _can_override(declared, base, new):
         return None
-    return OwnField(old, declared.member if isinstance(member, MemberDescriptorType) else member)
+    # In place of a method, the field raised an error instead.
+    was_misread = not isroutine(getattr_static(base, new, None)) and new not in list_users_members(cls)
+    default = declared.member if isinstance(member, MemberDescriptorType) else member
+    return OwnField(old, default, was_misread=was_misread)
+
+
+def has_misread_field(cls: type) -> bool:
+    """Return whether releases up to 0.8 silently took one of a class's options for a renamed member."""
+    return any(isinstance(member, OwnField) and member.was_misread for member in list_users_members(cls).values())
 
 
 def _can_override(declared: _Declaration, base: type, name: str) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from fedsim.compat.name_clashes import has_misread_field
 from fedsim.core import PeerRule
 from fedsim.core.behaviors import CHANGES, Behaviors
 from fedsim.data.partitions.natural import Natural
@@ -17,7 +18,7 @@ from fedsim.participation.processes.groups import Groups
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.selector import Selection
 from fedsim.privacy.pld import MAX_USES, MIN_DELTA, MIN_DELTA_PER_USE
-from fedsim.scenario.checks.idle_settings import find_zero_rate
+from fedsim.scenario.checks.idle_settings import find_zero_rate, walk_scenario
 from fedsim.scenario.checks.needs import walk_configs
 from fedsim.scenario.checks.strategy.privacy import was_epsilon_corrected
 from fedsim.scenario.misread_inputs import (
@@ -181,6 +182,10 @@ def _flattened_weights_of_frozen_model(scenario: Scenario) -> bool:
     return any(path.is_file() and b"flatten_parameters" in path.read_bytes() for path in sources)
 
 
+def _misread_a_plugins_option(scenario: Scenario) -> bool:
+    return any(has_misread_field(type(config)) for _, config in walk_scenario(scenario))
+
+
 IS_AFFECTED: dict[str, Callable[[Scenario], bool]] = {
     "follows_sampling_design": _guessed_wrong_design,
     "counts_local_work": _ignored_unequal_work,
@@ -212,6 +217,7 @@ IS_AFFECTED: dict[str, Callable[[Scenario], bool]] = {
     "hides_held_out_clients": _counted_held_out_clients,
     "fine_tunes_at_base_rate": _fine_tuned_at_scheduled_rate,
     "scores_own_test_examples": _ignored_owners_of_test_examples,
+    "keeps_options_with_old_names": _misread_a_plugins_option,
     "normalizes_fednova_steps": _is_fednova_without_plain_sgd,
 }
 """For a behavior, whether a scenario had wrong results without it."""

@@ -17,6 +17,7 @@ from fedsim.core import ClientHooks, ScenarioError
 from fedsim.core.behaviors import FORMATS
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.scenario import from_dict
+from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
@@ -135,6 +136,12 @@ def test_a_field_of_the_members_type_overrides_it_and_is_told(old, annotation, v
 def test_a_field_of_the_members_type_can_state_that_it_is_no_override():
     cls = derive(Acting, {"idle": bool}, idle=field(default=True, metadata={"built_in": False}))
     assert (cls().idle, cls().has_no_hooks, explain(cls)) == (True, False, "")
+
+
+@pytest.mark.parametrize("name", ["idle", "knob"])
+def test_a_stored_run_whose_hook_was_turned_off_is_recognized(name):
+    scenario = from_dict(BASE | {"client": {"hooks": [{"name": derive(Acting, {name: int}, **{name: 2})}]}})
+    assert len(describe_numerical_fixes(scenario, FORMATS["0.8"])) == (name == "idle")
 
 
 def test_a_hook_that_a_rule_creates_is_told_about_an_assignment(train, caplog):
