@@ -49,6 +49,7 @@ nav:
       - Client sampling: how-to/client-sampling.md
       - Datasets and non-IID data: how-to/non-iid-data.md
       - Compare and tune: how-to/compare-and-tune.md
+      - Your fleet's log: how-to/fleet-logs.md
       - What absence costs: how-to/explain.md
       - Results and figures: how-to/results.md
       - how-to/checkpoint-and-resume.md
@@ -143,6 +144,7 @@ nav:
           - Segmentation masks: reference/segmentation-masks.md
           - Custom models: reference/custom-models.md
       - Training:
+          - Traces: reference/traces.md
           - Deadlines: reference/deadlines.md
           - Client hooks: reference/client-hooks.md
           - Gossip: reference/gossip.md
