@@ -151,7 +151,10 @@ def count_unit_rows(first_rows: Sequence[list[str]]) -> int:
     ]
     numeric = {index for index, cells in enumerate(below) if 2 * len([*filter(_NUMBER.fullmatch, cells)]) > len(cells)}
     for position, row in enumerate(first_rows[:count]):
-        words = {index for index, cell in enumerate(row) if not _NO_VALUE.fullmatch(cell.strip())}
+        # A dash stands for a quantity without a unit.
+        words = {
+            index for index, cell in enumerate(row) if cell.strip() == "-" or not _NO_VALUE.fullmatch(cell.strip())
+        }
         recurs = any(cell.strip() in cells for cell, cells in zip(row, below, strict=False))
         if recurs or not words & numeric:
             return position

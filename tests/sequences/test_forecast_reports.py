@@ -8,7 +8,6 @@ import pytest
 from sklearn.datasets import load_digits
 from torch import nn
 
-import fedsim
 from fedsim.cli import main
 from tests.sequences.helpers import BASE, npz, scenario, warnings_of, windows
 from tests.sequences.test_table_windows import LOG, make_log
@@ -25,10 +24,10 @@ class Centered(nn.Module):
 
 @pytest.fixture
 def print_command(capsys):
-    def run(command, data):
+    def run(command, data, *options):
         Path("s.yaml").write_text(json.dumps(BASE | {"data": data, "model": {"name": "linear-regression"}}))
         capsys.readouterr()
-        assert main([command, "s.yaml"]) == 0
+        assert main([command, "s.yaml", *options]) == 0
         return " ".join("".join(capsys.readouterr()).split())
 
     return run
@@ -50,10 +49,10 @@ def test_a_run_and_a_comparison_show_the_naive_forecast(features, quick_studies,
     test = scenario(LOG).load_data().test
     score = f"mae {np.abs(test.x[:][:, -1, 0] - test.y).mean():.4g}"
     keys = LOG | {"features": features, "normalise": "channel"}
-    comparison = fedsim.compare(scenario(keys, "linear-regression"), ["fedavg"], 2, out="study", parallel=1)
+    comparison = print_command("compare", keys, "--strategies", "fedavg", "--seeds", "2", "--parallel", "1")
     run = print_command("run", keys)
     assert ("data.features: warning" in run) == (features is None)
-    for text in run, " ".join(str(comparison).split()):
+    for text in run, comparison:
         assert text.count(score) == 1
         assert ("label's past" in text) == (features is None)
 

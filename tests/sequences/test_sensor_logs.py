@@ -170,7 +170,7 @@ def test_a_declared_code_equals_an_empty_cell(code, missing):
 
 
 @pytest.mark.parametrize("fast_from", [0, 1 << 20])
-@pytest.mark.parametrize("units", [",,V,kW", "yyyy-mm-dd,-,[1/s],m3", "TS,,°C,%\n,,Avg,Smp"])
+@pytest.mark.parametrize("units", [",,V,kW", "-,-,-,-", "yyyy-mm-dd,-,[1/s],m3", "TS,,°C,%\n,,Avg,Smp"])
 def test_a_row_of_units_is_skipped_with_a_warning(units, fast_from, monkeypatch):
     monkeypatch.setattr(cells, "MIN_FAST_CHARACTERS", fast_from)
     make_log()
