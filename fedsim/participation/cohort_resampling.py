@@ -75,7 +75,7 @@ class _Replay(Participation):
         first_s = process.offset_s
         if not process.cycle:
             first_s = process.begin_s + (process.offset_s - process.begin_s) % process.round_s
-            target = 1 + (target - 1) % max(1, ceil((process.end_s - first_s) / process.round_s))
+            target = 1 + (target - 1) % max(1, ceil((process.until_s - first_s) / process.round_s))
         # It stays a trace, in which the simulator finds the dropouts.
         return replace(process, offset_s=first_s + (target - source) * process.round_s)
 

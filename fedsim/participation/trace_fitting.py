@@ -237,7 +237,7 @@ def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[A
 def sample_stretch(trace: AvailabilityTraceProcess, round_s: float) -> tuple[AvailabilityMatrix, str]:
     """Return who is available in one pass through a trace from its start, and a description of these rounds."""
     first_s = max(trace.begin_s, trace.log.first_s)
-    length_s = min(trace.end_s, trace.log.last_s) - first_s
+    length_s = min(trace.until_s, trace.log.last_s) - first_s
     rounds, most = int(length_s / round_s + 1e-9), min(MAX_ROUNDS, _MAX_CELLS // trace.num_clients)
     if not 4 <= rounds <= most:
         text = f"the trace of {length_s:g} s has {rounds:,} rounds of {round_s:g} s; 4 to {most:,} can be fitted"

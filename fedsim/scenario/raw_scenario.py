@@ -9,6 +9,7 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass, replace
+from datetime import date
 from typing import Any
 
 from fedsim.core import Problem, ScenarioError
@@ -294,6 +295,9 @@ def _python_value_to_yaml_node(
     location = SourceLocation(DICT_FILE_NAME)
     if type(value) in SCALAR_TYPES:
         return ScalarNode(value, location)
+    # PyYAML turns the dates of `between` into objects.
+    if isinstance(value, date):
+        return ScalarNode(value.isoformat(), location)
     allowed = get_values_allowed_by_annotation(annotation)
     extension_point = extension_point or allowed.extension_point
     if isinstance(value, PluginNameWithObject):

@@ -40,6 +40,8 @@ NON_INPUT_FIELDS = {
     ("Scenario", "groups"),
     *((name, "clients") for name in ("ClientGroup", "NamedGroup")),
     *(("TableProbabilities", name) for name in ("column", "client")),
+    *(("LogColumns", name) for name in ("client", "start", "end", "time", "state")),
+    *(("Trace", name) for name in ("online", "time_format", "between")),
     ("Scenario", "name"),
     ("Scenario", "folder"),  # where inputs are looked for
     ("Hub", "subset"),
@@ -55,7 +57,7 @@ NON_INPUT_FIELDS = {
     ("Domains", "column"),
     ("Domains", "held_out"),
     ("ImageFolder", "rename_labels"),
-    *(("Table", name) for name in ("client", "features", "label", "rename_labels")),
+    *(("Table", name) for name in ("client", "features", "label", "rename_labels", "recording", "missing_values")),
     *(("Table", name) for name in ("columns", "delimiter", "encoding", "sheet", "time", "time_format")),
     *(("Table", name) for name in ("text", "text_pair", "prompt", "input", "response")),
     ("HuggingFace", "path"),  # may be a name on the hub, so `HuggingFace.inputs` lists its files

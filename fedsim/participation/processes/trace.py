@@ -120,7 +120,7 @@ class Trace(Participation):
             round_s=self.round_s,
             offset_s=_choose_start(self, log, world, begin_s, float(lengths_s.max())),
             begin_s=begin_s,
-            end_s=end_s,
+            until_s=end_s,
             lengths_s=lengths_s[devices],
             cycle=self.cycle,
             dropouts=self.dropouts,
@@ -163,7 +163,7 @@ class Trace(Participation):
         if rounds > _MAX_CHECKED_ROUNDS or len(process.cohort(1)) or process.find_seen(range(1, rounds + 1)).any():
             return None
         last_round_s = process.offset_s + (rounds - 1) * self.round_s
-        first_start, end = process.sessions.start_s.min(), process.sessions.end_s.max()
+        first_start, end = process.start_s.min(), process.end_s.max()
         if first_start > last_round_s:
             text = f"the first window starts at {first_start:.15g} s, after the last round at {last_round_s:.15g} s"
             return f"{text}: use offset_s"

@@ -27,7 +27,7 @@ class AvailabilityTraceProcess:
     devices, shifts_s : the device in `sessions`, and the seconds by which the client is ahead of it.
     offset_s : the time on the log's clock at which round 1 starts.
     begin_s, lengths_s : with `cycle`, the replay returns to the time `begin_s` after so many seconds.
-    end_s : the end of the stretch of the log.
+    until_s : the end of the stretch of the log.
     """
 
     num_clients: int
@@ -39,7 +39,7 @@ class AvailabilityTraceProcess:
     round_s: float
     offset_s: float
     begin_s: float
-    end_s: float
+    until_s: float
     lengths_s: Vector
     cycle: bool
     dropouts: bool
@@ -48,6 +48,14 @@ class AvailabilityTraceProcess:
     @property
     def window_offsets(self) -> Ids:
         return self.sessions.offsets
+
+    @property
+    def start_s(self) -> Vector:
+        return self.sessions.start_s
+
+    @property
+    def end_s(self) -> Vector:
+        return self.sessions.end_s
 
     def cohort(self, round: int) -> Ids:
         """Return the clients that are online at the start of a round."""
@@ -69,7 +77,7 @@ class AvailabilityTraceProcess:
         """Return how long each of `clients[places]` stays online from the start of a round, or 0 if it is offline."""
         times = self.compute_round_times(rounds, places)
         ends = self.sessions.find_ends(self.devices[places], times)
-        last_s = min(self.end_s, self.log.observed_s) if self.log.periods_s is None else self.lengths_s[places]
+        last_s = min(self.until_s, self.log.observed_s) if self.log.periods_s is None else self.lengths_s[places]
         # The end of the log is no departure.
         return np.where(times < ends, np.where(ends >= last_s, np.inf, ends - times), 0.0)
 

@@ -44,7 +44,7 @@ def summarize_log(trace: AvailabilityTraceProcess, rounds: int) -> LogSummary:
     is_used = np.isin(devices, trace.devices)
     sessions_s = (sessions.end_s - sessions.start_s)[is_used]
     absences_s = (sessions.start_s[1:] - sessions.end_s[:-1])[is_used[1:] & (np.diff(devices) == 0)]
-    departs = sessions.end_s[is_used] < min(trace.end_s, log.observed_s)
+    departs = sessions.end_s[is_used] < min(trace.until_s, log.observed_s)
     leaving_s = np.minimum(sessions_s[departs], trace.round_s).sum()
     used_s = _list_used_stretches(trace, rounds)
     shares = trace.compute_shares()
@@ -125,9 +125,11 @@ def _list_used_stretches(trace: AvailabilityTraceProcess, rounds: int) -> list[t
     if not trace.cycle:
         stretches = [(trace.offset_s, trace.offset_s + run_s)]
     elif run_s >= length_s:
-        stretches = [(trace.begin_s, trace.end_s)]
+        stretches = [(trace.begin_s, trace.until_s)]
     else:
         first = trace.begin_s + (trace.offset_s - trace.begin_s) % length_s
         stretches = [(first, first + run_s), (trace.begin_s, first + run_s - length_s)]
-    stretches = [(max(first, trace.log.first_s), min(last, trace.end_s, trace.log.last_s)) for first, last in stretches]
+    stretches = [
+        (max(first, trace.log.first_s), min(last, trace.until_s, trace.log.last_s)) for first, last in stretches
+    ]
     return [(first, last) for first, last in stretches if first < last]
