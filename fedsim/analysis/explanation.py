@@ -31,6 +31,7 @@ from fedsim.analysis.views.comparison import find_score
 from fedsim.analysis.views.table import Table, build_final_values_caption
 from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.core.contracts import Vector
+from fedsim.core.wording import count_noun
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.participation.schedules.shuffles import ACTUAL, FULL, SHUFFLED_CLIENTS, SHUFFLED_ROUNDS
 
@@ -191,7 +192,7 @@ class Explanation:
         period = build_final_values_caption(first.last, first.count_evaluations_in_final_mean(self.measure))
         if self.measure.reduction != "final":
             period = "all rounds"
-        seeds = f"{len(self.seeds)} seed{'s' * (len(self.seeds) > 1)}"
+        seeds = count_noun(len(self.seeds), "seed")
         title = f"Cost of absence in {self.measure.title} ({period}; {seeds}; simultaneous 95 % intervals)"
         table = Table.from_columns(title, columns, [*self._list_verdicts(), *self._list_caveats(actual)])
         return replace(table, appendix=build_choices_table({name: one._results for name, one in actual.items()}))
@@ -214,7 +215,7 @@ class Explanation:
             yield "Each method was tuned on the actual schedule, and keeps those settings on the others."
         for method, by_schedule in self._scores.items():
             if count := int((~np.isfinite([*by_schedule.values()])).any(axis=0).sum()):
-                lacking = f"a score is missing for {count} of {len(self.seeds)} seeds"
+                lacking = f"a score is missing for {count} of {count_noun(len(self.seeds), 'seed')}"
                 yield f"{method}: {lacking}. The costs leave those runs out, and so can be far off."
         if any(run.status == "stopped" for run in self.runs.values()):
             yield "Where a run stopped early, its shuffles have the same number of rounds."

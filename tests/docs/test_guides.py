@@ -48,6 +48,7 @@ FURTHER_GUIDES = [
         "compression",
         "custom-model",
         "decentralized-training",
+        "explain",
         "fine-tuning",
         "large-datasets",
         "local-training",

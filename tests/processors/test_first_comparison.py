@@ -18,7 +18,7 @@ def test_the_claims_of_the_readme_hold(tmp_path, quick_studies):
     study = fedsim.compare(SCENARIO, out=tmp_path / "study")
     fedavg, fedvarp, fedstale, fedau, gossip = study.table.itertuples()
     assert study.table.test_accuracy_seeds.tolist() == [10] * 5
-    (table,) = read_code_blocks(ROOT / "README.md", "text")
+    table, _ = read_code_blocks(ROOT / "README.md", "text")
     shown = [float(mean) for mean in re.findall(r"([\d.]+) ±", table)]
     # Another processor may classify a few test examples differently.
     assert study.table.test_accuracy.tolist() == pytest.approx(shown, abs=0.002)
@@ -37,3 +37,13 @@ def test_the_claims_of_the_readme_hold(tmp_path, quick_studies):
 
     for method in (fedavg, fedvarp, fedstale, fedau):
         assert study.tuning.choices[method.Index] == {"client.lr": 0.2, "strategy.server_lr": 1}
+
+
+@pytest.mark.full
+@pytest.mark.timeout(1800)
+def test_the_readme_shows_what_explain_prints(tmp_path):
+    explanation = fedsim.explain(ROOT / "scenarios/traces/fleet-log.yaml", "fedavg,fedvarp", 20, out=tmp_path / "out")
+    _, table = read_code_blocks(ROOT / "README.md", "text")
+    shown, printed = ([float(number) for number in re.findall(r"-?0\.\d+", text)] for text in (table, str(explanation)))
+    assert printed == pytest.approx(shown, abs=0.002)
+    assert explanation.table["larger"].tolist() == ["", "timing"]

@@ -155,6 +155,14 @@ def test_the_command_writes_its_files_survives_divergence_and_reuses_runs(explai
     assert (first.folder / "explanation.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.ray
+@pytest.mark.full
+def test_a_cluster_gives_the_same_scores(explain, cluster, tmp_path):
+    remote = fedsim.explain(TOY, seeds=1, engine={"kind": "ray", "address": cluster, "nodes": 1}, out=tmp_path / "ray")
+    assert remote.exit_code == 0
+    assert remote.scores.equals(explain({}, overwrite=True).scores)
+
+
 def test_without_absence_nothing_is_trained_again(explain):
     explanation = explain({"participation": "full"})
     assert len(explanation.runs) == 1

@@ -26,6 +26,7 @@ from fedsim.cli.study.progress import (
     print_scenario_warnings,
 )
 from fedsim.cli.study.progress_line import ProgressLine
+from fedsim.core.wording import count_noun
 
 
 def explain(
@@ -97,8 +98,6 @@ def explain(
     folder = explanation.folder
     shown = folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder
     reused = sum(run.was_reused for run in runs.values())
-    typer.echo(
-        f"{shown}/: {len(runs)} run{'s' * (len(runs) > 1)}" + f", {reused} of them finished before" * bool(reused)
-    )
+    typer.echo(f"{shown}/: {count_noun(len(runs), 'run')}" + f", {reused} of them finished before" * bool(reused))
     typer.echo("  explanation.csv, explanation.md, explanation.png")
     end_study(folder, explanation.exit_code, filter(None, (run.rerun_reason for run in runs.values())))
