@@ -13,6 +13,8 @@ from fedsim.core import ScenarioError
 from fedsim.participation.selector import Selector, get_adaptive_selector
 from fedsim.scenario import STUDY_SECTIONS, Scenario, to_mapping
 from fedsim.scenario.checks.needs import walk_availability
+from fedsim.strategies.clusters.clustered import Clustered
+from fedsim.strategies.fedsteer import FedSteer
 
 Kind = Literal["outside training", "rate", "steps", "availability", "rule"]
 
@@ -63,13 +65,14 @@ def _is_numeric(value: Any) -> bool:
     return all(map(_is_numeric, value)) if isinstance(value, list) else type(value) in (int, float)
 
 
-def list_changes(parent: Scenario, branch: Scenario) -> list[Change]:
-    """Return the keys in which two scenarios differ. Raise ScenarioError with each one that must not change."""
+def list_changes(parent: Scenario, branch: Scenario, round: int) -> list[Change]:
+    """Return the keys in which two scenarios differ. Raise ScenarioError if one cannot change after `round`."""
     ignored = dict.fromkeys(STUDY_SECTIONS)
     changes = list(_compare(to_mapping(parent) | ignored, to_mapping(branch) | ignored, ""))
+    spent = _list_spent_options(branch, round) | _list_spent_options(parent, round)
     keys_by_reason: dict[str, list[str]] = {}
     for change in changes:
-        if reason := _explain_refusal(change, parent, branch):
+        if reason := _explain_refusal(change, parent, branch) or spent.get(change.key):
             keys_by_reason.setdefault(reason, []).append(change.key)
     if keys_by_reason:
         raise ScenarioError("\n".join(str(refuse(keys, reason)) for reason, keys in keys_by_reason.items()))
@@ -116,6 +119,17 @@ def _explain_refusal(change: Change, parent: Scenario, branch: Scenario) -> str 
     if key.startswith("participation.select") and has_selector and not change.is_numeric:
         return "the checkpoint holds the state of the parent's selector"
     return None
+
+
+def _list_spent_options(scenario: Scenario, round: int) -> dict[str, str]:
+    """Return the options that act only in a phase which has ended by `round`, each with its reason."""
+    strategy, begins = scenario.strategy, f"and the branch begins after round {round}"
+    if isinstance(strategy, Clustered) and strategy.after < round:
+        keys = ("strategy.after", "strategy.clusters", "strategy.distance")
+        return dict.fromkeys(keys, f"clients are clustered only in round {strategy.after + 1}, {begins}")
+    if isinstance(strategy, FedSteer) and strategy.selection_rounds <= round:
+        return {"strategy.selection_rounds": f"the core is chosen by round {strategy.selection_rounds}, {begins}"}
+    return {}
 
 
 def _rescales_residuals(parent: Scenario) -> bool:

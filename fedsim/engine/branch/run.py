@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from fedsim.core import ScenarioError
+from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.branch.changes import Change, describe_history, list_changes
@@ -38,7 +38,7 @@ from fedsim.run_folder.copies import copy_metadata, copy_rounds
 from fedsim.run_folder.formats.branch import BranchPoint
 from fedsim.run_folder.reader import RunRecord
 from fedsim.scenario import STUDY_SECTIONS, Scenario, find_warnings, override, scenario_hash, slugify
-from fedsim.scenario.raw_scenario import Overrides
+from fedsim.scenario.raw_scenario import DICT_FILE_NAME, Overrides
 from fedsim.store.run_folders import read_run_record
 from fedsim.store.service_sink import check_service_token
 from fedsim.system.files import check_path_is_valid
@@ -57,11 +57,12 @@ def execute_branch(
 ) -> Run:
     """Branch the run in a folder; see `fedsim.branch`. `note` receives the warnings, and the news of a replay."""
     parent = Parent.read(check_path_is_valid(resolve_path(path), "the run's folder"), note)
-    scenario, changes = _change_scenario(parent, overrides, note)
+    with _blaming_parent(parent):
+        scenario, changes = _change_scenario(parent, overrides, note)
     _check_destinations(parent, scenario, out, overwrite=overwrite)
     before = parent.build_experiment(scenario.engine)
     point = _describe_branch_point(parent, before, changes)
-    with loading_saved_scenario(first_format=parent.run.first_format):
+    with loading_saved_scenario(first_format=parent.run.first_format), _blaming_parent(parent):
         experiment = build_experiment(scenario, branch=point)
     check_clients_can_follow(before, experiment, changes)
     if scenario.rounds <= parent.round:
@@ -94,6 +95,21 @@ def execute_branch(
             return Run.from_session(session, session.run())
 
 
+@contextmanager
+def _blaming_parent(parent: Parent) -> Iterator[None]:
+    try:
+        yield
+    except ScenarioError as error:
+        if not error.problems:
+            raise
+        raise ScenarioError([_locate(problem, parent) for problem in error.problems]) from None
+
+
+def _locate(problem: Problem, parent: Parent) -> Problem:
+    """Name the parent as the place of a value that the user did not write."""
+    return replace(problem, file=str(parent.folder), column=0) if problem.file == DICT_FILE_NAME else problem
+
+
 def _change_scenario(
     parent: Parent, overrides: Overrides, note: Callable[[str], None]
 ) -> tuple[Scenario, list[Change]]:
@@ -101,9 +117,9 @@ def _change_scenario(
     single_run = [(name, None) for name in sorted(STUDY_SECTIONS) if getattr(past.scenario, name) is not None]
     with loading_saved_scenario(first_format=past.first_format) if past.began_in_old_format else nullcontext():
         scenario = override(past.scenario, [*single_run, *overrides])
-        changes = list_changes(past.scenario, scenario)
+        changes = list_changes(past.scenario, scenario, parent.round)
         for warning in find_warnings(scenario, single_run=True):
-            note(str(warning))
+            note(str(_locate(warning, parent)))
     # A branch rounds as its parent does.
     client = replace(scenario.client, rules=past.scenario.client.rules)
     return replace(scenario, client=client, branch=describe_history(past.scenario, parent.round, changes)), changes

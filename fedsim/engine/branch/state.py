@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from fedsim.core.contracts import Vector
 from fedsim.core.state_serialization import pack_state
 from fedsim.engine.branch.changes import Change, refuse
 from fedsim.engine.branch.point import join_cohorts
@@ -44,6 +45,10 @@ def check_clients_can_follow(parent: Experiment, branch: Experiment, changes: Se
         raise refuse(_list_suspects(changes), "the clients would store other arrays than the checkpoint holds")
     if not _are_equal(_describe_clients(parent), _describe_clients(branch)):
         raise refuse(_list_suspects(changes), "the clients' data, their groups or the attackers would differ")
+    # The checkpoint holds only counts of rounds, which the branch would charge at its own price.
+    if not _are_equal(_price_one_round(parent), _price_one_round(branch)):
+        keys = _list_suspects(changes) or [change.key for change in changes]
+        raise refuse(keys, "the privacy account assumes that a round costs each client the same in the whole run")
     has_mail = parent.gossip_settings is not None and parent.scenario.strategy.asynchronous is not None
     if has_mail and (find_last_rounds(branch.process) > find_last_rounds(parent.process)).any():
         raise refuse(_list_suspects(changes), "the parent has dropped the messages to clients that leave for good")
@@ -52,6 +57,11 @@ def check_clients_can_follow(parent: Experiment, branch: Experiment, changes: Se
 def _describe_clients(experiment: Experiment) -> tuple[Any, ...]:
     population, groups = experiment.population, experiment.membership
     return population.num_examples, groups and groups.labels, population.attackers and population.attackers.mask
+
+
+def _price_one_round(experiment: Experiment) -> Vector | None:
+    ledger, everyone = experiment.privacy_ledger, np.arange(experiment.population.num_clients)
+    return None if ledger is None else ledger.compute_epsilons(ledger.add_round(ledger.start(), everyone, everyone))
 
 
 def _list_suspects(changes: Sequence[Change]) -> list[str]:
