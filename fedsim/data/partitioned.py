@@ -15,6 +15,7 @@ from fedsim.core.model_input_fields import InputFields
 from fedsim.core.rng import Mask
 from fedsim.data.domains import ExampleDomains
 from fedsim.data.feature_shift import FeatureShift, rotate
+from fedsim.data.fingerprints import Fingerprints, fingerprint_arrays
 from fedsim.data.partitions.assignment import NO_CLIENT, Ints, group_examples_by_client, shuffle_examples_within_groups
 from fedsim.data.partitions.config import PooledDataPartition
 from fedsim.data.partitions.division import Division, Pool
@@ -33,12 +34,14 @@ class GivenArrays:
     has_added_axis : whether examples with two axes were taken for images, and got an axis of one channel.
     has_narrow_integers : whether the features are unscaled integers that became floats, because they are not int64.
     lacks_divisor : whether they are bytes without `divide_by`, which only tokens may be.
+    columns : the names of the features, if they came from a frame.
     """
 
     has_test_set: bool = False
     has_added_axis: bool = False
     has_narrow_integers: bool = False
     lacks_divisor: bool = False
+    columns: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -70,6 +73,7 @@ class Partitioned:
     names_of_clients : the name of each client, if the data give them any.
     time_split : how further examples are held out, if not at random.
     given_arrays : how the user's own arrays were read.
+    fingerprints : the hashes by which a later run recognizes these examples.
 
     Examples
     --------
@@ -101,6 +105,7 @@ class Partitioned:
     names_of_clients: tuple[str, ...] | None = field(default=None, kw_only=True, metadata={"unhashed": True})
     time_split: TimeSplit | None = field(default=None, kw_only=True)
     given_arrays: GivenArrays | None = field(default=None, kw_only=True, metadata={"unhashed": True})
+    fingerprints: Fingerprints | None = field(default=None, kw_only=True, compare=False, metadata={"unhashed": True})
 
     @property
     def num_clients(self) -> int:
@@ -238,7 +243,8 @@ def build_partitioned_dataset(
     for array in views:
         array.setflags(write=False)
     x, y, order, offsets, *examples = views
-    return Partitioned(x, y, order, offsets, classes, Examples(*examples), divisor)
+    fingerprints = fingerprint_arrays(x, test[0])
+    return Partitioned(x, y, order, offsets, classes, Examples(*examples), divisor, fingerprints=fingerprints)
 
 
 def partition_examples(

@@ -315,6 +315,7 @@ def _partition_examples(
         class_names=examples.class_names,
         time_gap=gap if split_by == "time" else None,
         is_series=is_series,
+        columns=examples.feature_names,
     )
     if test_mask is not None:
         return split_client_test_sets(pooled, ~test_mask[pooled.order])  # The mask is indexed by row of the pool.

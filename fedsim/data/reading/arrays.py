@@ -54,6 +54,7 @@ def partition_arrays(
     time_gap: int | None = None,
     recordings: Ints | None = None,
     is_series: bool = False,
+    columns: tuple[str, ...] = (),
 ) -> Partitioned:
     """Check the arrays, hold out a test set, and partition the other examples among the clients.
 
@@ -72,6 +73,7 @@ def partition_arrays(
     time_gap : `data.gap` if the examples are split by time, and otherwise None.
     recordings : the recording of each example in a split by time, unless that is its client or its domain.
     is_series : whether examples with two axes keep their shape.
+    columns : the names of the features, if they have any.
 
     Raises
     ------
@@ -86,6 +88,7 @@ def partition_arrays(
         has_added_axis=arrays["x"].ndim == 3 and not is_series,
         has_narrow_integers=allow_token_ids and are_narrow_integers(arrays["x"], arrays.get("x_test", arrays["x"])),
         lacks_divisor=divisor is None and any(find_unscaled_pixel_problems(arrays, source)),
+        columns=columns,
     )
     # Only the model shows whether rows of bytes are tokens.
     if given.lacks_divisor and not (given.has_narrow_integers and arrays["x"].ndim == 2):

@@ -286,7 +286,8 @@ def _concatenate_client_datasets(data: Sequence[Any], columns: ColumnNames) -> D
         "y": np.concatenate([y for _, y in parts]),
         CLIENT_ID_ARRAY: np.repeat(np.arange(len(parts)), [len(x) for x, _ in parts]),
     }
-    combined = DatasetArrays(arrays, any(entry.is_regression for entry in datasets), has_client_ids=True)
+    is_regression = any(entry.is_regression for entry in datasets)
+    combined = DatasetArrays(arrays, is_regression, has_client_ids=True, feature_names=datasets[0].feature_names)
     return combined if tests is None else _append_client_test_sets(combined, tests)
 
 

@@ -114,6 +114,7 @@ class ParsedTable:
     sorted_by : an undeclared column of timestamps that follows the order of the rows, and whether it rises.
     has_final_semicolons : whether the lines of a file end in a number and a semicolon.
     recordings : if the rows have been sorted by time, the rising number of the recording of each.
+    time_format, time_steps : how the times were read, and `RowOrder.steps`.
     """
 
     features: tuple[FeatureColumn, ...]
@@ -129,6 +130,8 @@ class ParsedTable:
     sorted_by: tuple[str, bool] | None = None
     has_final_semicolons: bool = False
     recordings: Ints | None = None
+    time_format: str | None = None
+    time_steps: tuple[float, ...] = ()
 
     @property
     def labels(self) -> tuple[LabelColumn, ...]:
@@ -217,6 +220,7 @@ class TableParser:
     _warnings: list[tuple[str, str]] = field(default_factory=list)
     _likely_codes: dict[float, dict[str, None]] = field(default_factory=dict)
     _average: Callable[[Vector], Vector] | None = None
+    _time_format: str | None = None
 
     def parse(self) -> ParsedTable:
         """Parse all columns of the table. Raise ColumnError or ReadError for the first problem."""
@@ -262,11 +266,12 @@ class TableParser:
             test_clients=None if client is None else self._find_clients_of_test_rows(client),
             kept=() if keep.all() else tuple(np.split(keep, [main.num_rows])[: len(self.files)]),
             sorted_by=sorted_by,
+            time_format=self._time_format,
             has_final_semicolons=any(file.has_final_semicolons for file in self.files),
         )
         rows = np.flatnonzero(keep)
         if order is not None:
-            table = replace(table, ticks=order.ticks, recordings=order.recordings)
+            table = replace(table, ticks=order.ticks, recordings=order.recordings, time_steps=order.steps)
             table = table.take(rows[np.argsort(order.ticks[rows])])
         elif not keep.all():
             table = table.take(rows)
@@ -304,9 +309,11 @@ class TableParser:
         columns = [self._read_train_and_test_column(index) for index in indices]
         locate = self._describe_row_location
         try:
-            times, doubt = read_times(columns, options.format, recordings, locate)
+            reading = read_times(columns, options.format, recordings, locate)
         except TimeError as error:
             raise ColumnError("time", str(error)) from None
+        times, doubt = reading.values, reading.warning
+        self._time_format = reading.format or None
         order = order_rows(times, recordings, options)
         self._check_repeats(order, options, columns, doubt)
         if doubt is not None:

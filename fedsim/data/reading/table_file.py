@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -160,26 +160,39 @@ def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
         frame = pd.read_parquet(path).rename(columns=str)
     except (OSError, ValueError, pyarrow.ArrowException) as error:
         raise ReadError(path, f"cannot be read as Parquet: {error}") from error
-    keys = set(map(normalize_column_name, wanted))
-    in_index = [name for name in frame.index.names if isinstance(name, str) and normalize_column_name(name) in keys]
-    in_index = [name for name in in_index if name not in frame.columns]
-    frame = convert_decimals_to_floats((frame.reset_index(in_index) if in_index else frame).infer_objects())
-    names = tuple(map(strip_and_normalize_unicode, frame.columns))
-
-    def column(index: int) -> TableColumn:
-        return _convert_parquet_column(names[index], frame.iloc[:, index])
+    frame = _move_index_to_columns(frame, wanted)
+    file = open_frame(frame, (), path)
 
     def texts(index: int) -> list[str]:
         # pandas turns lists into arrays, and whole numbers with gaps into floats.
         stored = parquet.ParquetFile(path).read([frame.columns[index]])
         if not get_behaviors().keeps_typed_cells or stored.num_columns != 1:  # A range index is not stored as a column.
-            return column(index).cells.tolist()
+            return file.cells(index)
         values = stored.column(0)
         is_float = pyarrow.types.is_floating(values.type)  # A float32 would gain digits as a Python float.
         cells = values.to_numpy() if is_float else values.to_pylist()
         return ["" if is_float and np.isnan(cell) else format_text_cell(cell) for cell in cells]
 
-    return TableFile(path, names, len(frame), column, texts)
+    return replace(file, cells=texts)
+
+
+def open_frame(frame: pd.DataFrame, wanted: Sequence[str], path: Path) -> TableFile:
+    """Return a frame as a table that messages call `path`. The `wanted` columns may be part of its index."""
+    frame = _move_index_to_columns(frame.rename(columns=str), wanted)
+    names = tuple(map(strip_and_normalize_unicode, frame.columns))
+
+    def column(index: int) -> TableColumn:
+        converted = convert_decimals_to_floats(frame.iloc[:, [index]].infer_objects())
+        return _convert_parquet_column(names[index], converted.iloc[:, 0])
+
+    return TableFile(path, names, len(frame), column, lambda index: column(index).cells.tolist())
+
+
+def _move_index_to_columns(frame: pd.DataFrame, wanted: Sequence[str]) -> pd.DataFrame:
+    keys = set(map(normalize_column_name, wanted))
+    in_index = [name for name in frame.index.names if isinstance(name, str) and normalize_column_name(name) in keys]
+    in_index = [name for name in in_index if name not in frame.columns]
+    return frame.reset_index(in_index) if in_index else frame
 
 
 def _convert_parquet_column(name: str, series: pd.Series[Any]) -> TableColumn:

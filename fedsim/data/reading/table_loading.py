@@ -28,6 +28,7 @@ from fedsim.data.reading.table_columns import (
     join_names_for_message,
 )
 from fedsim.data.reading.table_encoding import EncodedTable, apply_encodings, compute_fill, fit_encodings
+from fedsim.data.reading.table_fingerprints import fingerprint_table
 from fedsim.data.reading.table_gaps import fill_gaps, fit_client_fills
 from fedsim.data.reading.table_options import TableOptions
 from fedsim.data.reading.table_order import number_combinations
@@ -67,12 +68,16 @@ def load_table(
     table = parse_table(config, folder)
     uncache_if_large(table)
     table, split = split_table(config, table, seed, folder, answers, validation)
+    split = replace(split, fingerprints=fingerprint_table(table, split, has_windows=config.window is not None))
     ids = None if find_client_column(config, folder) is None else split.names_of_clients
     if config.text_columns:
         columns = dict(zip(config.text_columns, table.features, strict=True))
         return attach_text_columns(split, columns, table.label.name, ids, config.max_length)
     encodings = fit_encodings(table.features, split.order, impute=config.missing == "impute")
-    features, details = table.features, {}
+    features = table.features
+    details: dict[str, Any] = {}
+    if config.window is not None:
+        details = {"time_format": table.time_format, "time_steps": table.time_steps}
     if carries_readings(config):
         features, details["client_fills"] = _fill_gaps(config, table, split, features)
     x = apply_encodings(features, encodings)

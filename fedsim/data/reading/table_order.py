@@ -36,11 +36,13 @@ class RowOrder:
     ticks : they sort by recording and time, and rise by 1 except at a break or a new recording. Rows that repeat a
         time share a tick.
     is_kept : marks one row for each tick.
+    steps : the shortest and the longest of the recordings' median steps, if there are times.
     """
 
     recordings: Ints
     ticks: Ints
     is_kept: Mask
+    steps: tuple[float, ...] = ()
 
     def average(self, values: Vector) -> Vector:
         """Return for each row the mean of the readings at its tick, or NaN if there is none."""
@@ -60,22 +62,21 @@ def order_rows(times: Vector | None, recordings: Ints, options: TimeOptions) -> 
     order = np.lexsort((recordings,) if times is None else (times, recordings))
     increments = np.full(len(order), 2)
     bounds = np.flatnonzero(np.diff(recordings[order])) + 1
+    medians: list[float] = []
     for first, rows in zip([0, *bounds], np.split(order, bounds), strict=True):
-        steps = 1 if times is None else _count_ticks(np.diff(times[rows]), options.max_step)
-        increments[first + 1 : first + len(rows)] = steps
+        counts: Ints | int = 1 if times is None else 0
+        if times is not None and (steps := np.diff(times[rows])).any():
+            medians.append(float(np.quantile(steps[steps > 0], 0.5, method="lower")))
+            # The tolerance is for rounding: 0.8 - 0.7 exceeds 0.1.
+            limit = (options.max_step or BREAK_FACTOR * medians[-1]) * (1 + 1e-4)
+            counts = np.where(steps > limit, 2, steps > 0)
+        increments[first + 1 : first + len(rows)] = counts
     ticks = np.empty(len(order), np.int64)
     ticks[order] = np.cumsum(increments)
     is_kept = np.empty(len(order), bool)
     is_kept[order] = np.roll(increments, -1 if options.repeated == "last" else 0) > 0
-    return RowOrder(recordings, ticks, is_kept)
-
-
-def _count_ticks(steps: Vector, max_step: float | None) -> Ints | int:
-    if not steps.any():
-        return 0
-    # The tolerance is for rounding: 0.8 - 0.7 exceeds 0.1.
-    limit = (max_step or BREAK_FACTOR * np.quantile(steps[steps > 0], 0.5, method="lower")) * (1 + 1e-4)
-    return np.where(steps > limit, 2, steps > 0)
+    extremes = sorted({min(medians), max(medians)}) if medians else []
+    return RowOrder(recordings, ticks, is_kept, tuple(extremes))
 
 
 def number_combinations(first: Ints, *others: Ints) -> Ints:

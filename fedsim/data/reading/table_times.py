@@ -8,7 +8,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -18,6 +19,9 @@ from fedsim.data.reading.table_file import TableColumn, TableFile
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.numbers import Vector
 from fedsim.tabular.text_column import Ints
+
+if TYPE_CHECKING:
+    from fedsim.tabular.times import Times
 
 _TIME_NAME = re.compile(r"(?i)(^|[\s_.-])(timestamp|datetime|date|time|ts)($|[\s_.(-])")
 _TIME_TEXT = re.compile(r"\d+[-/. ]\w+[-/. ]\d|\d\d?:\d\d|\d{4}[-/]\d\d?\b|[A-Za-z]+ \d\d?, \d")
@@ -41,14 +45,14 @@ _SAMPLE_COLUMNS = 20
 
 def read_times(
     columns: Sequence[TableColumn], format: str | None, recordings: Ints, describe_row: Callable[[int], str]
-) -> tuple[Vector, str | None]:
+) -> Times:
     """Return dates in seconds or numbers as they are, and perhaps a warning. Raise TimeError if they are unreadable."""
-    from fedsim.tabular.times import CycleError, TimeError, find_jump_back, parse_times
+    from fedsim.tabular.times import CycleError, TimeError, Times, find_jump_back, parse_times
 
     first, *others = columns
     is_legacy = not others and not get_behaviors().checks_order_of_times
     if is_legacy and (values := read_times_as_in_0_8(first, format)) is not None:
-        return values, None
+        return Times(values, format or "")
     cells, known = _join_columns(columns, format) if others else (first.cells.to_arrow(), format)
     numbers = None if others or first.is_text.all() else first.values
     try:
@@ -63,8 +67,8 @@ def read_times(
     if is_unchecked and (row := find_jump_back(times.values, recordings, half, _MAX_SHARE_OF_FALLS)) is not None:
         problem = f"the times jump back at {quote_time(columns, row)} in {describe_row(row)}, so sorting moves rows"
         advice = f"confirm this with `{_FORMAT_KEY}: {times.format!r}`, give the right format there, or {_KEEP_ORDER}"
-        return times.values, f"{problem}; {advice}"
-    return times.values, times.warning
+        return replace(times, warning=f"{problem}; {advice}")
+    return times
 
 
 def quote_time(columns: Sequence[TableColumn], row: int) -> str:

@@ -57,7 +57,8 @@ def replace_test_set_with_validation_set(data: ClientData, fraction: float, seed
     shift = split.shift
     if shift is not None and shift.turns is not None:
         shift = replace(shift, test_turns=shift.turns[rows])
-    return replace(split, test=test, test_index=None, domains=domains, shift=shift)
+    prints = split.fingerprints and replace(split.fingerprints, validation=split.fingerprints.rows[rows])
+    return replace(split, test=test, test_index=None, domains=domains, shift=shift, fingerprints=prints)
 
 
 def _choose_examples(loaded: Partitioned, owners: Ints, fraction: float, seed: int) -> tuple[Mask, Mask]:

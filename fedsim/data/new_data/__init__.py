@@ -1,0 +1,1 @@
+"""Encode new data as a run encoded its own."""

@@ -1,0 +1,35 @@
+"""Fingerprint a table's rows, whatever the order of its columns, its other categories and its scaling."""
+
+from __future__ import annotations
+
+from functools import reduce
+from hashlib import blake2b
+
+import numpy as np
+
+from fedsim.data.fingerprints import Fingerprints, Hashes, combine
+from fedsim.data.partitioned import Partitioned
+from fedsim.data.reading.table_columns import FeatureColumn, ParsedTable
+from fedsim.data.reading.table_scaling import list_test_rows
+
+
+def fingerprint_table(table: ParsedTable, split: Partitioned, *, has_windows: bool) -> Fingerprints:
+    """Hash the features and any regression target. The features of `split` are row numbers."""
+    columns = sorted(table.features, key=lambda feature: feature.name)
+    if not split.num_classes:
+        columns += [FeatureColumn(label.name, label.values) for label in table.labels]
+    rows = reduce(combine, map(_hash_cells, columns))
+    if not has_windows:
+        return Fingerprints(rows, rows[list_test_rows(split)])
+    # A rounded reading recurs by chance, so a row is known by itself and the seven before it.
+    for distance in (1, 2, 4):
+        rows = combine(rows, np.roll(rows, distance))
+    return Fingerprints(rows, rows[list_test_rows(split)], training=rows[split.order])
+
+
+def _hash_cells(column: FeatureColumn) -> Hashes:
+    if column.categories is None:
+        return column.values.astype(np.float32).view(np.uint32).astype(np.uint64)
+    texts = (text.encode(errors="replace") for text in (*column.categories, ""))
+    hashes = np.frombuffer(b"".join(blake2b(text, digest_size=8).digest() for text in texts), np.uint64)
+    return np.asarray(hashes[np.nan_to_num(column.values, nan=-1).astype(np.int64)])
