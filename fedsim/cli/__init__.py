@@ -56,6 +56,7 @@ COMMANDS_BY_TASK = {
         "table": ("fedsim.cli.results.table:table", "Tabulate runs as LaTeX, Markdown, CSV or text."),
         "figure": ("fedsim.cli.results.figure:figure", "Plot metrics against rounds, time, bytes or a setting."),
         "export": ("fedsim.cli.results.export:export", "Export the metrics of runs as CSV or Parquet."),
+        "predict": ("fedsim.cli.results.predict:predict", "Apply a run's trained model to new data."),
     },
     "Manage results": {
         "runs": ("fedsim.cli.results.runs:runs", "List the runs in the results database."),

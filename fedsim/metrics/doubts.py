@@ -6,10 +6,14 @@ known before the first round is also sent as a notice, because a running run has
 
 from __future__ import annotations
 
+import re
+
 from fedsim.metrics.measured.gossip import OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 
 NOTICE_KINDS = {OBJECTIVE_TV: "unreliable-bias", SAMPLING_VARIANCE: "unreliable-variance"}
+WARM_START = "warm_start"
+"""The summary's section, and the kind of notice, for the doubt that the initial weights have seen the test set."""
 
 IGNORED_DESIGN = "the run began before release 0.8, and keeps an estimate that ignores its sampling design"
 IGNORED_WORK = "the run began before release 0.8, and does not count the clients' unequal local steps"
@@ -33,6 +37,17 @@ def get_subject(metric: str) -> str | None:
     if metric.partition(".")[0] in _FROM_INFLUENCE:
         return OBJECTIVE_TV
     return metric if metric == SAMPLING_VARIANCE else None
+
+
+def is_held_out_score(metric: str) -> bool:
+    """Return whether the doubt of a warm start concerns a metric.
+
+    >>> [is_held_out_score(name) for name in ("test_mae", "client_accuracy_mean", "train_loss")]
+    [True, True, False]
+    """
+    return bool(
+        re.match(r"(test|latest|personal)_|client_\w+_(mean|min|max|p\d+)$|(?!train)\w+_(accuracy|loss)", metric)
+    )
 
 
 def suggest_probe(doubt: str, rounds: int) -> str:

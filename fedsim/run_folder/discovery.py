@@ -6,12 +6,15 @@ import json
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedsim.core.errors import ScenarioError
 from fedsim.core.run_files import DEPLOYMENT_FILE, METADATA_FILE, ROUNDS_FILE
 from fedsim.run_folder.state import read_json, read_run_id
 from fedsim.system.files import atomic_write
+
+if TYPE_CHECKING:
+    from fedsim.models import Model
 
 STUDY_METADATA_FILE = ".study.json"
 PLAN_FILE = ".plan.json"
@@ -27,6 +30,14 @@ _STUDY_FILES = (STUDY_METADATA_FILE, PLAN_FILE, "comparison.json", "card.json", 
 def is_run_folder(folder: str | Path) -> bool:
     """Return whether a folder has the files of a run, which may be damaged."""
     return any(os.path.isfile(f"{folder}/{name}") for name in (METADATA_FILE, DEPLOYMENT_FILE, ROUNDS_FILE))
+
+
+def find_source_run(model: Model, scenario_folder: str) -> Path | None:
+    """Return the folder of the run that holds a model's initial weights, itself or in a subfolder such as merged/."""
+    if model.initial_weights_source is None:
+        return None
+    file = model.initial_weights_source.inputs(scenario_folder)["file"][""]
+    return next(filter(is_run_folder, file.resolve().parents[:2]), None)
 
 
 def is_study(folder: str | Path) -> bool:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
-from fedsim.core import FedsimError
-from fedsim.core.config.input_files import resolve_local_path
+from fedsim.core import FedsimError, ScenarioError
+from fedsim.core.config.input_files import HashedInputFile, rehash_input_files, resolve_local_path
 from fedsim.core.run_files import CODE_FOLDER, ERROR_LOG
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario
@@ -21,6 +23,25 @@ def copy_plugin_sources(folder: RunFolder, scenario: Scenario) -> None:
         with reporting_disk_errors(folder.path):
             copy.parent.mkdir(parents=True, exist_ok=True)
             atomic_write(copy, Path(resolve_local_path(path)).read_bytes())
+
+
+def is_unchanged(file: HashedInputFile) -> bool:
+    """Return whether a run's input still exists with the same content."""
+    try:
+        return rehash_input_files([file])[0].sha256 == file.sha256
+    except ScenarioError:
+        return False
+
+
+def find_copied_plugin(folder: Path, files: Sequence[HashedInputFile]) -> str:
+    """Return the reference to the copy of the plugin that has these files. Raise ScenarioError unless it is intact."""
+    main = next(file for file in files if ":" in file.role)
+    for root in (folder / CODE_FOLDER, folder / CODE_FOLDER / ".".join(main.key)):
+        copies = (replace(file, path=str(root / file.role.partition(":")[0]), signature=None) for file in files)
+        if all(map(is_unchanged, copies)):
+            return str(root / main.role)
+    problem = f"this code has changed since the run, and {folder / CODE_FOLDER} has no intact copy"
+    raise ScenarioError(f"{main}: {problem}; restore one of them")
 
 
 def save_plugin_traceback(folder: RunFolder, error: FedsimError, destination: Path | None = None) -> None:

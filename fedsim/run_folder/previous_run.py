@@ -156,7 +156,7 @@ def _load_moved_run(
 ) -> tuple[Scenario, tuple[HashedInputFile, ...], RunMetadata] | None:
     """Load a run whose folder was moved together with its input files, and update the files' paths in its metadata."""
     before = Path(metadata.scenario["folder"])
-    for candidate in _guess_moved_scenario_folders(before, metadata.folder, Path(os.path.abspath(folder))):
+    for candidate in guess_moved_scenario_folders(before, metadata.folder, Path(os.path.abspath(folder))):
         overrides: list[tuple[str, Any]] = [("folder", str(candidate))]
         for key in {file.key for file in metadata.inputs or ()}:
             with suppress(KeyError, IndexError, TypeError, ValueError):  # Damaged metadata is reported later.
@@ -170,7 +170,7 @@ def _load_moved_run(
     return None
 
 
-def _guess_moved_scenario_folders(before: Path, run_before: str | None, run_now: Path) -> Iterator[Path]:
+def guess_moved_scenario_folders(before: Path, run_before: str | None, run_now: Path) -> Iterator[Path]:
     """Yield likely new locations of the folder with a run's scenario file and data, after the run folder was moved.
 
     The guesses assume that both folders were moved together.

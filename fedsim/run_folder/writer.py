@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import time
@@ -18,7 +17,6 @@ from fedsim.core.run_files import (
     CLIENT_MODELS_FILE,
     LOCK_FILE,
     PARAMS_FILE,
-    PREPROCESSING_FILE,
     ROUNDS_FILE,
     RUN_OUTPUT_NAMES,
     SCENARIO_FILE,
@@ -103,10 +101,6 @@ class RunFolder:
         """Write the scenario, without which a run cannot be resumed."""
         atomic_write(self.get_path(SCENARIO_FILE), text.encode())
 
-    def write_preprocessing(self, description: Mapping[str, Any]) -> None:
-        """Write the names of the classes, and how the inputs were imputed, encoded and scaled."""
-        atomic_write(self.get_path(PREPROCESSING_FILE), json.dumps(description, indent=1).encode())
-
     def open_rounds(self, columns: Sequence[str]) -> RoundsCsvWriter:
         """Open the tables of the rounds, to append to them."""
         return RoundsCsvWriter(self.get_path(ROUNDS_FILE), columns)
@@ -124,6 +118,14 @@ class RunFolder:
         """Write the final model's tensors to params.npz in the run folder, keeping their names and shapes."""
         ordered = {name: np.asarray(value, order="C") for name, value in arrays.items()}
         atomic_write(self.get_path(PARAMS_FILE), lambda file: save_arrays(file, ordered))
+
+
+def is_run_output(path: Path, folder: Path) -> bool:
+    """Return whether `RunFolder.clear` would remove a path, its target, or a link that leads to it."""
+    home = folder.resolve()
+    steps = (path.absolute(), *path.absolute().parents) if ".." not in path.parts else ()
+    places = [path.resolve(), *(step.parent.resolve() / step.name for step in steps)]
+    return any(place.is_relative_to(home / name) for place in places for name in RUN_OUTPUT_NAMES)
 
 
 def _acquire_lock(path: Path) -> int:

@@ -48,7 +48,7 @@ from fedsim.scenario.raw_scenario import (
 from fedsim.scenario.references import list_intact_references, resolve_references
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario, ScenarioOrigin, Setting, Variant
 from fedsim.scenario.sections import MultiprocessEngine, RayEngine, get_requested_device
-from fedsim.scenario.validation import INVALID, ValidationContext, validate_section_keys
+from fedsim.scenario.validation import INVALID, ValidationContext, validate_section_keys, validate_yaml_node
 from fedsim.scenario.weights_shorthand import expand_weights_path
 from fedsim.scenario.yaml_tree import (
     ListNode,
@@ -130,6 +130,19 @@ def rebuild(mapping: Mapping[str, Any], folder: str, references: Mapping[KeyPath
     return _validate_scenario(
         _resolve_python_object_references(read_scenario_from_mapping(mapping, (), folder, references))
     )
+
+
+def load_section(key: str, section: Mapping[str, Any], folder: str, overrides: Overrides = ()) -> Any:
+    """Build the config of one section of a stored scenario. No other section's files or plugins are needed."""
+    raw = _resolve_python_object_references(read_scenario_from_mapping({key: section}, overrides, folder, {}))
+    assert raw.tree is not None
+    entry, report = raw.tree.entries[key], ValidationContext(list(raw.problems), folder=folder)
+    config = validate_yaml_node(
+        entry.node, get_config_keys(Scenario)[key].annotation, (key,), entry.key_location, report
+    )
+    if report.problems:
+        raise ScenarioError("\n".join(f"{problem.key}: {problem.message}" for problem in report.problems))
+    return config
 
 
 def override(scenario: Scenario, overrides: Overrides) -> Scenario:

@@ -14,6 +14,7 @@ from fedsim.privacy.central import CentralPrivacy
 from fedsim.privacy.config import ClientSidePrivacy
 from fedsim.privacy.ledger import KnownCohortLedger, Ledger, Mechanisms, SecretCohortLedger, StepLedger
 from fedsim.privacy.noise import MAX_NOISE, GaussianSumNoise
+from fedsim.run_folder.discovery import find_source_run
 from fedsim.scenario import Scenario
 from fedsim.scenario.checks.privacy_validity import is_weighted_average, list_uncovered_uses
 from fedsim.scenario.checks.strategy.privacy import explain_withheld_epsilon, find_secret_sampling
@@ -90,12 +91,15 @@ def build_ledger(
     privacy = scenario.effective_privacy
     if privacy is None or privacy.delta is None or explain_withheld_epsilon(scenario):
         return None
+    uncovered = [key for key, _ in list_uncovered_uses(scenario)] + _list_table_values(scenario, data)
+    if find_source_run(scenario.model, scenario.folder) is not None:
+        uncovered.append("model.init")
     description = {
         "kind": privacy.kind,
         "delta": privacy.delta,
         "unit": privacy.unit,
         "neighbors": privacy.neighbors,
-        "not_covered": [key for key, _ in list_uncovered_uses(scenario)] + _list_table_values(scenario, data),
+        "not_covered": uncovered,
     }
     common: dict[str, Any] = {"delta": privacy.delta, "probabilities": process.probabilities}
     if isinstance(privacy, ClientSidePrivacy):

@@ -44,7 +44,16 @@ def rows(run: fedsim.Run) -> list[dict[str, str]]:
 
 def test_run_folder_has_its_files_and_no_temporaries(run: fedsim.Run) -> None:
     visible = {path.name for path in run.folder.iterdir() if not path.name.startswith(".")}
-    assert visible == {"scenario.yaml", "events.jsonl", "rounds.csv", "params.npz", "population.npz", "summary.json"}
+    assert visible == {
+        "scenario.yaml",
+        "events.jsonl",
+        "rounds.csv",
+        "params.npz",
+        "population.npz",
+        "preprocessing.json",
+        "examples.npz",
+        "summary.json",
+    }
     assert not list(run.folder.rglob("*.tmp"))
     assert not (run.folder / ".lock").exists()
 

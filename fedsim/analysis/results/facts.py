@@ -25,7 +25,7 @@ from fedsim.analysis.results.run_set import RecordedRun
 from fedsim.analysis.results.x_axis import locate_rounds
 from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
 from fedsim.metrics.collapse import describe_collapsed_seeds
-from fedsim.metrics.doubts import get_subject
+from fedsim.metrics.doubts import get_subject, is_held_out_score
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION, OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -101,6 +101,12 @@ def _naive_forecast(results: Results, label: str, metric: str) -> Iterator[str]:
     for run in results.drawn[label].values() if metric == GENERAL else ():
         if text := describe_naive_forecast(run.get_summary_section(FORECAST)):
             yield text
+
+
+def _seen_test_set(results: Results, label: str, metric: str) -> Iterator[str]:
+    for run in results.drawn[label].values() if is_held_out_score(metric) else ():
+        if reason := results.runs.find_doubts(metric).get(run.row.run):
+            yield f"the scores are unreliable: {reason}"
 
 
 def _unequal_conditions(results: Results, label: str, metric: str) -> Iterator[str]:
@@ -198,6 +204,7 @@ def _zero_spectral_gap(results: Results, label: str, metric: str) -> Iterator[st
 
 
 CAVEATS = (
+    _seen_test_set,
     _naive_forecast,
     _unequal_conditions,
     _same_days,

@@ -36,7 +36,7 @@ from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.wording import count_noun
 from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES, SHARED_TEST_SET
 from fedsim.metrics.declarations import read_declaration
-from fedsim.metrics.doubts import NOTICE_KINDS, UNPLANNED_FAILURES, get_subject
+from fedsim.metrics.doubts import NOTICE_KINDS, UNPLANNED_FAILURES, WARM_START, get_subject, is_held_out_score
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
 from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_definition
@@ -568,7 +568,7 @@ class RunSet:
         return self.mark_if_unreliable(declaration)
 
     def mark_if_unreliable(self, metric: Metric) -> Metric:
-        """Mark a metric's title if the probe stands in, or if a run has a doubt. A doubt also drops the direction."""
+        """Mark a metric's title if the probe stands in, or if a run has a doubt."""
         title = _MARKS.sub("", metric.display_name)
         if is_estimate(metric) and self.probed:
             is_mixed = any(
@@ -576,7 +576,9 @@ class RunSet:
             )
             title += ", partly from the probe" if is_mixed else FROM_PROBE
             metric = replace(metric, title=title)
-        return replace(metric, title=title + UNRELIABLE, better=None) if self.find_doubts(metric.name) else metric
+        # Tuning and tables need the direction of a score.
+        better = None if get_subject(metric.name) else metric.better
+        return replace(metric, title=title + UNRELIABLE, better=better) if self.find_doubts(metric.name) else metric
 
     @cached_property
     def probed(self) -> frozenset[str]:
@@ -596,6 +598,11 @@ class RunSet:
         doubts = self._find_recorded_doubts(SAMPLING_VARIANCE)
         return {run: reason for run, reason in doubts.items() if run not in self.probed}
 
+    @cached_property
+    def _leaks(self) -> Mapping[str, str]:
+        reasons = ((run.row.run, run.get_summary_section(WARM_START).get("unreliable")) for run in self.runs)
+        return {run: str(reason) for run, reason in reasons if reason}
+
     def list_marks(self, metric: str, runs: Iterable[RecordedRun]) -> dict[str, str]:
         """Return what a file says about the mean of some runs: why it is `unreliable`, and its `source`."""
         marks = {}
@@ -610,7 +617,7 @@ class RunSet:
         """Return the doubts about a metric as the runs recorded it, also where the probe stands in."""
         subject = get_subject(metric)
         if subject is None:
-            return {}
+            return self._leaks if is_held_out_score(metric) else {}
         if subject not in self._doubts:
             announced = {}
             if self.store is not None and not all(run.row.summary for run in self.runs):

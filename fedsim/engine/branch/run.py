@@ -80,7 +80,8 @@ def execute_branch(
             text = f"the branch would train no round, because {reason}"
             raise ScenarioError(f"stop: {text}; change that condition, or remove it with `--set stop=null`")
         default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
-        with holding_run_folder(create_run_folder(out, default, overwrite=overwrite), None) as folder:
+        folder = create_run_folder(out, default, overwrite=overwrite, inputs=experiment.inputs)
+        with holding_run_folder(folder, None):
             run = new_run_id()
             copy_metadata(parent.folder, folder.path, run)
             copy_rounds(parent.folder, folder.path, parent.round)

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.input_files import resolve_path
+from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.run_folder.state import has_scenario, require_scenario, was_cut_off_at_start
-from fedsim.run_folder.writer import RunFolder
+from fedsim.run_folder.writer import RunFolder, is_run_output
 from fedsim.system.files import check_path_is_valid, reporting_disk_errors
 
 
-def create_run_folder(out: str | Path | None, default: str, *, overwrite: bool = False) -> RunFolder:
+def create_run_folder(
+    out: str | Path | None, default: str, *, overwrite: bool = False, inputs: Sequence[HashedInputFile] = ()
+) -> RunFolder:
     """Create and lock the folder for the results of a new run.
 
     `out` is the folder that the user chose. It must be empty, unless it holds a run and `overwrite` is set. Without
     `out`, the folder is created in `runs/` with the name `default`, and with a suffix -2, -3, ... if that name is
-    taken.
+    taken. The new run's `inputs` are never removed.
     """
     if out is None:
         with reporting_disk_errors(Path("runs")):
@@ -30,7 +33,7 @@ def create_run_folder(out: str | Path | None, default: str, *, overwrite: bool =
                     number += 1
                 else:
                     return RunFolder(path)
-    path = check_out_folder(out, overwrite=overwrite)
+    path = check_out_folder(out, overwrite=overwrite, inputs=inputs)
     with reporting_disk_errors(path):
         path.mkdir(parents=True, exist_ok=True)
     folder = RunFolder(path)
@@ -38,12 +41,17 @@ def create_run_folder(out: str | Path | None, default: str, *, overwrite: bool =
     return folder
 
 
-def check_out_folder(out: str | Path, *, overwrite: bool) -> Path:
+def check_out_folder(out: str | Path, *, overwrite: bool, inputs: Sequence[HashedInputFile] = ()) -> Path:
     """Return the path of a new run's folder. Raise ScenarioError if the run may not write there."""
     path = check_path_is_valid(resolve_path(out), "--out")
     if path.exists() and not path.is_dir():
         raise ScenarioError(f"--out {path}: is a file, not a folder")
     is_used = path.is_dir() and any(path.iterdir())
+    for file in inputs if is_used else ():
+        if is_run_output(Path(file.path), path):
+            raise ScenarioError(
+                f"{file}: is an input of the run, and --overwrite would delete it; choose another --out"
+            )
     if is_used and not overwrite:
         raise ScenarioError(f"--out {path}: the folder is not empty; choose another, or add --overwrite")
     if is_used and not has_scenario(path) and not was_cut_off_at_start(path):

@@ -22,7 +22,10 @@ def hash_frozen_weights(experiment: Experiment) -> FrozenWeightsHash | None:
 
     Return None if the model has no frozen weights.
     """
-    digest = experiment.trainer.frozen_sha256
+    return _add_software(experiment.trainer.frozen_sha256)
+
+
+def _add_software(digest: str | None) -> FrozenWeightsHash | None:
     processor = f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()}"
     built_with = f"torch {torch.__version__}, numpy {np.__version__}, {processor}"
     return None if digest is None else FrozenWeightsHash(digest, built_with)
@@ -41,11 +44,19 @@ def check_frozen_weights(
     ------
     InputsChangedError : the weights differ, although the software and the processor type are the same.
     """
-    now = hash_frozen_weights(experiment)
+    digest = experiment.trainer.frozen_sha256
+    return compare_frozen_weights(folder, before, digest, experiment.scenario.model.name, remedy)
+
+
+def compare_frozen_weights(
+    folder: Path, before: FrozenWeightsHash | None, digest: str | None, model: str, remedy: str
+) -> list[str]:
+    """Do as `check_frozen_weights` for a module that this process has built, given its hash."""
+    now = _add_software(digest)
     if before is None or (now is not None and now.sha256 == before.sha256):
         return []
     text = (
-        f"model: the frozen weights of {experiment.scenario.model.name} have changed since the run began "
+        f"model: the frozen weights of {model} have changed since the run began "
         f"(sha256 was {before.sha256[:12]}, is {now.sha256[:12] if now else 'none'})"
     )
     if now is not None and now.built_with != before.built_with:

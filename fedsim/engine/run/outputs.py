@@ -10,7 +10,6 @@ from typing import Any
 from fedsim.core.run_files import (
     SPOOL_FILE,
 )
-from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.run.frozen_weights import hash_frozen_weights
 from fedsim.engine.run.run_description import (
@@ -18,6 +17,9 @@ from fedsim.engine.run.run_description import (
     describe_population,
     format_scenario_header,
 )
+from fedsim.engine.trained.record import build_record
+from fedsim.engine.trained.seen_examples import list_seen_examples
+from fedsim.engine.trained.warm_start import WarmStart, check_warm_start
 from fedsim.metrics import RunEnded
 from fedsim.metrics.events import Event
 from fedsim.metrics.output_paths import resolve_run_database_address
@@ -26,6 +28,7 @@ from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.console import ConsoleSink
 from fedsim.run_folder.backup import RunResultsBackup, remove_results_backup
 from fedsim.run_folder.formats.event_log import EventLog, hide_log
+from fedsim.run_folder.formats.preprocessing import write_preprocessing
 from fedsim.run_folder.formats.rounds import read_round_events
 from fedsim.run_folder.metadata import write_run_metadata
 from fedsim.run_folder.plugin_files import copy_plugin_sources
@@ -61,6 +64,7 @@ class RunOutputs:
         hide_log(folder.path, scenario.metrics)
         self.recorder = RunEventRecorder([database, *sinks, *scenario.metrics.open(folder.path)], EventLog(folder.path))
         self.backup: RunResultsBackup | None = None
+        self.warm_start: WarmStart | None = None
 
     def begin(self, experiment: Experiment, inherited: Iterable[Event] | None) -> None:
         """Back up an earlier result, describe the run, and record the results that a branch has `inherited`."""
@@ -74,8 +78,11 @@ class RunOutputs:
         copy_plugin_sources(folder, self._scenario)
         if self.backup is None:
             describe_population(experiment, folder.path)
-        if isinstance(experiment.data, EncodedTable):
-            folder.write_preprocessing(experiment.data.describe_preprocessing())
+        self.warm_start = check_warm_start(experiment)
+        seen = list_seen_examples(experiment.data, self.warm_start.seen if self.warm_start else None)
+        # An extension that fails gets its earlier summary back, whose checksums must still hold.
+        if self.backup is None:
+            write_preprocessing(folder.path, build_record(experiment), seen)
         self._started = build_run_started_event(experiment, self._run, self._hash, self.home, self.store, text)
         self.recorder.emit(self._started)
         if inherited is not None:

@@ -39,7 +39,7 @@ from fedsim.run_folder.checksums import has_rounds_csv_changed
 from fedsim.run_folder.copies import find_original
 from fedsim.run_folder.discovery import list_runs
 from fedsim.run_folder.formats.client_values import read_client_values
-from fedsim.run_folder.formats.models import has_client_models, read_client_model
+from fedsim.run_folder.formats.models import has_client_models, read_client_model, read_params
 from fedsim.run_folder.formats.rounds import count_complete_rounds, read_round_events
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.plugin_files import save_plugin_traceback
@@ -50,7 +50,6 @@ from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, dump, scenario_hash, slugify
 from fedsim.scenario.checks.warnings import explain_equal_client_weights
 from fedsim.scenario.keywords import to_dotted_overrides
-from fedsim.scenario.loading import use_python_objects_as_plugins
 from fedsim.scenario.plugins import find_plugins
 from fedsim.scenario.raw_scenario import Overrides
 from fedsim.store.missing_rounds import resend_rounds_to_database
@@ -71,11 +70,12 @@ if TYPE_CHECKING:
     from fedsim.backends.processes.fork_server import ForkServer
     from fedsim.backends.ray.session import RaySession
     from fedsim.core import ClientData
+    from fedsim.engine.trained.model import TrainedModel
 
 log = logging.getLogger("fedsim")
 
-_SETTINGS = "_settings"
-"""Where a `Run` keeps a scenario with plugins, which may exist only in this process."""
+_MODEL = "_model"
+"""Where a `Run` keeps the config of a custom model, which may exist only in this process."""
 
 
 @dataclass(frozen=True)
@@ -107,20 +107,12 @@ class Run:
     def from_session(cls, session: RunSession, summary: Mapping[str, Any]) -> Run:
         """Create the result object of a finished run from its summary and the `RunSession` that executed it."""
         run = cls(session.run_id, session.folder.path.absolute(), session.outputs.store, summary)
-        scenario, experiment = session.scenario, session.experiment
-        if find_plugins(scenario):
-            vars(run)[_SETTINGS] = PreviousRun(
-                run.id,
-                scenario,
-                session.scenario_hash,
-                scenario.rounds,
-                experiment.inputs,
-                first_format=experiment.first_format,
-            )
+        if "model.name" in find_plugins(session.scenario):
+            vars(run)[_MODEL] = session.scenario.model
         return run
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name != _SETTINGS}
+        return {name: value for name, value in vars(self).items() if name != _MODEL}
 
     @property
     def status(self) -> str:
@@ -153,18 +145,21 @@ class Run:
 
         return load_clients(self._require_folder())
 
-    def load_model(self, client: int | None = None, **objects: Any) -> nn.Module:
-        """Return the trained model on the CPU, in evaluation mode. It loads the run's data, which give the shapes.
+    def load_model(self, client: int | str | None = None, **objects: Any) -> nn.Module:
+        """Return the trained model on the CPU, in evaluation mode.
+
+        If a custom model's file has changed, its copy in the run's folder is imported. Only a folder of release 0.8 or
+        earlier needs the run's data.
 
         Parameters
         ----------
-        client : the client whose own model to load; see `client_params`. The default is the global model, which in
-            gossip and with clusters is the mean model.
+        client : the position or the name of the client whose own model to load; see `client_params`. The default is
+            the global model, which in gossip and with clusters is the mean model.
         objects : after `open_run`, the Python objects that have no file, as in `fedsim.resume`.
 
         Raises
         ------
-        ScenarioError : the run has no saved model or no such client, or an input file is missing or has changed.
+        ScenarioError : the run has no saved model or no such client, or a file that the model needs has changed.
 
         Examples
         --------
@@ -172,20 +167,68 @@ class Run:
 
             logits = fedsim.open_run("runs/short").load_model()(images)
         """
-        from fedsim.engine.run.trained_model import build_trained_module
-        from fedsim.run_folder.formats.models import read_params
+        from fedsim.models.modules.input_output_hooks import remove_input_output_hooks
 
-        folder = self._require_folder()
-        arrays = read_params(folder) if client is None else self.client_params(client)
+        model = self._read_model(dict(to_dotted_overrides(objects)))
+        module = self._build_module(model, model.find_client(client))
+        remove_input_output_hooks(module)
+        return module
+
+    def predict(self, data: Any, client: int | str | None = None, **objects: Any) -> pd.DataFrame:
+        """Apply the trained model to raw data, which are encoded and scaled as the run's own were.
+
+        Parameters
+        ----------
+        data : new data in the form that the run read: a frame, or a table's file or folder, whose columns are matched
+            by name; or an array, an .npy file, or an .npz file or a dict with the array `x`.
+        client : the position or the name of the client whose own model to use. Rows that name no client are its own.
+        objects : as in `load_model`, and keys that say how to read a table, such as `data__decimal="comma"`.
+
+        Returns
+        -------
+        A frame with one row for each input row. `prediction` holds the class, or the value in the label's unit, and a
+        classifier adds `probability_CLASS`. With `data.window`, there is one row for each window, with its `client`,
+        and the `time` and the position (`row`) of its last row.
+
+        Raises
+        ------
+        ScenarioError : the data do not fit the run, or its task is neither classification nor regression.
+
+        Examples
+        --------
+        ::
+
+            risks = fedsim.open_run("runs/patients").predict("new.csv")["prediction"]
+        """
+        from fedsim.engine.trained.prediction import READING_KEYS, predict
+
+        keys = dict(to_dotted_overrides(objects))
+        reading = {key: keys.pop(key) for key in READING_KEYS if key in keys}
+        model = self._read_model(keys)
+        position = model.find_client(client)
+        if client is None and self.final.get("num_clusters", 1) > 1:
+            log.warning("warning: this is the mean of the clusters' models, which the run did not score; name a client")
+        module = self._build_module(model, position)
+        with loading_saved_scenario(first_format=model.metadata.first_format):
+            return predict(model, module, data, position, reading)
+
+    def _read_model(self, objects: Mapping[str, Any]) -> TrainedModel:
+        from fedsim.engine.trained.model import TrainedModel
+
+        return TrainedModel.read(self._require_folder(), objects, vars(self).get(_MODEL))
+
+    def _build_module(self, model: TrainedModel, client: int | None) -> nn.Module:
+        arrays = read_params(self.folder) if client is None else self.client_params(client)
         if client is None and is_global_model_untrained(self.summary):
-            log.warning("warning: the global model's private parameters are untrained; call load_model(client)")
+            log.warning("warning: the global model's private parameters are untrained; name a client")
+        if client is not None and model.record["model"]["own_predictor"]:
+            log.warning(
+                "warning: the personal scores come from the method's own `predict`, such as FedProto's nearest "
+                "prototype, whose state is not saved; this model predicts with its last layer, and may score otherwise"
+            )
         if self.status not in ("completed", "stopped"):
             log.warning("warning: the model is not fully trained, because the run's status is %s", self.status)
-        overrides = to_dotted_overrides(objects)
-        with use_python_objects_as_plugins(overrides):
-            previous = vars(self).get(_SETTINGS) or read_previous_run(folder)
-            reject_changed_overrides_on_resume(folder, previous.scenario, overrides)
-            return build_trained_module(folder, previous, arrays)
+        return model.build_module(arrays)
 
     def _require_folder(self) -> Path:
         if read_run_id(self.folder) != self.id:
@@ -376,7 +419,8 @@ def open_new_run(
     log_warnings(experiment)
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.
     default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
-    with holding_run_folder(create_run_folder(out, default, overwrite=overwrite), options.get("destination")) as folder:
+    folder = create_run_folder(out, default, overwrite=overwrite, inputs=experiment.inputs)
+    with holding_run_folder(folder, options.get("destination")):
         yield RunSession(experiment, folder, new_run_id(), signals or get_stop_signals(), **options)
 
 

@@ -53,6 +53,7 @@ from fedsim.engine.run.run_description import (
 from fedsim.engine.run.storage_check import check_storage
 from fedsim.engine.run.summary import build_summary
 from fedsim.metrics import Notice, list_csv_columns, list_reported_metrics
+from fedsim.metrics.doubts import WARM_START
 from fedsim.metrics.events import Event
 from fedsim.metrics.registry import find_metric
 from fedsim.metrics.sinks.base import Sink
@@ -191,6 +192,9 @@ class RunSession:
             self._notice(describe_branch(branch), kind="branch", round=branch.round)
         for item in list_plugins_without_source_file(self.scenario):
             self._notice(f"{item}: has no source file, so fedsim cannot detect changes to it", kind="unhashed")
+        for line in self.outputs.warm_start.warnings if self.outputs.warm_start else ():
+            log.warning("%s", line)
+            self._notice(line, kind=WARM_START)
         # Validation warns about the labels of a table. It does not load the user's arrays.
         if isinstance(self.scenario.data, Npz | CustomData) and isinstance(data, Partitioned):
             for line in find_target_warnings(data):

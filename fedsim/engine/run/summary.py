@@ -60,6 +60,7 @@ def build_summary(session: RunSession, status: str, error: str | None) -> dict[s
         **(loop.summarize_features() if loop else {}),
         "run": session.run_id,
         **({"parent": experiment.branch.describe()} if experiment.branch else {}),
+        **(session.outputs.warm_start.summarize() if session.outputs.warm_start else {}),
         "name": scenario.name,
         "strategy": scenario.strategy.name,
         "method": find_method_parts(scenario),

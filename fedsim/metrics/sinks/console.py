@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.metrics.declarations import is_shown, select_metrics
-from fedsim.metrics.doubts import NOTICE_KINDS
+from fedsim.metrics.doubts import NOTICE_KINDS, WARM_START
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -101,7 +101,7 @@ class ConsoleSink(Sink):
                 case Evaluated():
                     self._handle_evaluation(event)
                 # The summary prints a doubt beside its number.
-                case Notice() if event.kind not in NOTICE_KINDS.values():
+                case Notice() if event.kind not in (*NOTICE_KINDS.values(), WARM_START):
                     self._handle_notice(event)
                 case RolledBack():
                     self._round_times.clear()
@@ -247,6 +247,8 @@ def format_run_result(
     evaluated = end.summary.get("final", {}).get("round")
     if table and evaluated is not None and evaluated < end.summary.get("rounds", 0):
         table = {"last evaluation": f"round {evaluated}"} | table
+    if leak := end.summary.get(WARM_START, {}).get("unreliable"):
+        table["scores"] = f"unreliable: {leak}"
     if baseline := describe_naive_forecast(end.summary.get(FORECAST)):
         table["baseline"] = baseline
     if privacy := end.summary.get("privacy"):

@@ -42,6 +42,7 @@ def build_model(
     *numbers: int,
     tokens: bool = False,
     fields: InputFields | None = None,
+    trains: bool = True,
 ) -> nn.Module:
     """Build the PyTorch module that a model config describes, and return it in training mode.
 
@@ -54,6 +55,7 @@ def build_model(
     tokens : whether the model's inputs are integer token ids.
     fields : for a model with several named inputs, such as `input_ids` and `attention_mask`, a description of how they
         are concatenated into one tensor.
+    trains : False leaves PyTorch's settings as they are, for a module that only predicts.
 
     Raises
     ------
@@ -61,9 +63,8 @@ def build_model(
     CapacityError : the model is too large for the memory that this process may use.
     """
     if config.uses_module_initialization:
-        return _build_seeded_module(
-            config, input_shape, num_classes, derive_rng_key(seed, "module", *numbers), tokens, fields
-        )
+        key = derive_rng_key(seed, "module", *numbers)
+        return _build_seeded_module(config, input_shape, num_classes, key, tokens, fields, trains)
     try:
         with torch.device("meta"):  # On the meta device, the constructor draws no random numbers.
             module = config.build_module(input_shape, num_classes)
@@ -111,7 +112,13 @@ def flatten_module_to_vector(module: nn.Module, mode: str = "average") -> Parame
 
 
 def _build_seeded_module(
-    config: Model, input_shape: tuple[int, ...], num_classes: int, key: int, tokens: bool, fields: InputFields | None
+    config: Model,
+    input_shape: tuple[int, ...],
+    num_classes: int,
+    key: int,
+    tokens: bool,
+    fields: InputFields | None,
+    trains: bool,
 ) -> nn.Module:
     """Build a module with the global random generators seeded by `key`, and check that it can be trained."""
     dtype = torch.int64 if tokens else torch.float32
@@ -151,7 +158,7 @@ def _build_seeded_module(
     if config.initial_weights_source is not None and lora is None:
         load_initial_weights(module, config.initial_weights_source)
     set_training_mode(module, config.buffer_mode)
-    if any(isinstance(part, torch.jit.ScriptModule) for part in module.modules()):
+    if trains and any(isinstance(part, torch.jit.ScriptModule) for part in module.modules()):
         # The profiling executor rewrites a graph after its first calls. Rounding would then depend on how many
         # clients a worker process has trained before.
         torch_private.disable_jit_profiling()

@@ -1,0 +1,215 @@
+"""Check a run against its *source*: the run whose weights `model.init` names."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedsim.core import ClientData, ScenarioError
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.data import Partitioned, get_catalog
+from fedsim.data.plugin import get_split_seed_key
+from fedsim.data.reading.table_columns import join_names_for_message
+from fedsim.engine.experiment import Experiment
+from fedsim.engine.trained.record import describe_data
+from fedsim.engine.trained.seen_examples import (
+    OWN,
+    TEST,
+    VALIDATION,
+    find_leaks,
+    list_scored_examples,
+    list_seen_examples,
+)
+from fedsim.metrics.doubts import WARM_START
+from fedsim.run_folder.discovery import find_source_run
+from fedsim.run_folder.formats.preprocessing import SeenExamples, read_preprocessing
+from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
+from fedsim.run_folder.plugin_files import is_unchanged
+from fedsim.scenario import from_dict, to_mapping
+from fedsim.task import losses
+
+_TEST_KEYS = ("test_fraction", "test_path", "split_by", "order", "client", "label", "missing")
+_OWN_KEYS = ("test_per_client", "clients", "partition")
+_NEW_TEST_SET = (
+    "`data.test_split_seed` keeps a split only for the same rows in the same order, so give a test set that it has "
+    "not seen (`data.test_path`, or `x_test` of arrays)"
+)
+
+
+@dataclass(frozen=True)
+class WarmStart:
+    """What the check found.
+
+    Attributes
+    ----------
+    seen : the examples that the source's weights have seen, if they are known.
+    leak : why the run's scores may be too good.
+    differences : all other warnings.
+    """
+
+    folder: Path
+    seen: SeenExamples | None
+    leak: str | None
+    differences: tuple[str, ...] = ()
+
+    @property
+    def warnings(self) -> list[str]:
+        """The lines to show before training."""
+        return [f"model.init: warning: {text}" for text in (self.leak, *self.differences) if text]
+
+    def summarize(self) -> dict[str, Any]:
+        """Return the section of the summary."""
+        return {WARM_START: {"source": str(self.folder)} | ({"unreliable": self.leak} if self.leak else {})}
+
+
+def check_warm_start(experiment: Experiment) -> WarmStart | None:
+    """Compare the run's data with those of its source. Return None if it has no source."""
+    folder = find_source_run(experiment.scenario.model, experiment.scenario.folder)
+    if folder is None:
+        return None
+    try:
+        source = RunMetadata.read(folder)
+        record, seen = read_preprocessing(folder), SeenExamples.read(folder)
+        inherited = read_summary(folder).get(WARM_START, {}).get("unreliable")
+    except (ScenarioError, *METADATA_ERRORS):
+        return WarmStart(folder, None, None, (f"{folder} has no readable record of its data, so nothing is checked",))
+    if "model" not in record and (data := _load_data_again(source)) is not None:
+        record, seen = describe_data(data) | record, list_seen_examples(data)
+    own = describe_data(experiment.data)
+    differences = list(_list_differences(record, own)) if record else []
+    if experiment.privacy_ledger is not None:
+        differences.append(f"epsilon does not cover what {folder} has learned from its data")
+    scored = list_scored_examples(experiment.scenario, experiment.data)
+    if scored is None or seen is None or _name_hashed_columns(record) != _name_hashed_columns(own):
+        leak = _compare_splits(experiment, source, inherited)
+    else:
+        part = next((part for part, examples in scored.items() if len(find_leaks(examples, seen))), None)
+        leak = part and _describe_leak(part, experiment, source)
+    return WarmStart(folder, seen, leak, tuple(differences))
+
+
+def _load_data_again(source: RunMetadata) -> ClientData | None:
+    """Return the data of a run of an earlier release, unless they have changed or need its code."""
+    settings = source.scenario
+    files = [file for file in source.inputs or () if file.key[0] == "data"]
+    if settings["data"]["dataset"] not in get_catalog() or any(file.path.endswith(".py") for file in files):
+        return None
+    kept = {key: settings[key] for key in ("name", "rounds", "seed", "data", "validation") if key in settings}
+    # The loss can decide whether a table's labels are classes, by which the split is stratified.
+    loss = (settings.get("task") or {}).get("loss")
+    if loss and loss["kind"] in losses.get_catalog():
+        kept["task"] = {"loss": loss}
+    with suppress(ScenarioError), loading_saved_scenario(first_format=source.first_format):
+        if all(map(is_unchanged, files)):
+            return from_dict(kept | {"model": "linear"}, folder=settings["folder"]).load_data()
+    return None
+
+
+def _name_hashed_columns(record: Mapping[str, Any]) -> tuple[object, ...]:
+    """Return what must be equal for two runs to give an example the same fingerprint."""
+    columns = [feature["column"] for feature in record.get("features") or ()]
+    # Arrays and frames have no label here, and are hashed by position.
+    if record.get("label") is None:
+        return ()
+    return sorted(columns), "window" in record, None if record.get("classes") else json.dumps(record["label"])
+
+
+def _compare_splits(experiment: Experiment, source: RunMetadata, inherited: str | None) -> str | None:
+    """Without fingerprints, doubt any other split of the same files or the same dataset."""
+    scenario = experiment.scenario
+    before, now = _list_data_files(experiment, source)
+    is_same = source.scenario["data"]["dataset"] == scenario.data.dataset and not before and not now
+    shares_files = before.keys() & now.keys() or {*before.values()} & {*now.values()}
+    if not (is_same or shares_files) or not isinstance(experiment.data, Partitioned):
+        return None
+    parts = [TEST] if scenario.validation is None else [VALIDATION]
+    if experiment.data.own is not None and scenario.evaluate.clients is not None:
+        parts.append(OWN)
+    for part in parts:
+        if {*before.values()} != {*now.values()} or _list_split_changes(part, experiment, source):
+            return _describe_leak(part, experiment, source)
+    return inherited
+
+
+def _list_data_files(experiment: Experiment, source: RunMetadata) -> list[dict[str, str]]:
+    both = source.inputs or (), experiment.inputs
+    return [{file.path: file.sha256 for file in files if file.key[0] == "data"} for files in both]
+
+
+def _list_split_changes(part: str, experiment: Experiment, source: RunMetadata) -> dict[str, Any]:
+    """Return the source's value of each key that gives this run other examples in `part`."""
+    data, seed_key = experiment.data, get_split_seed_key(experiment.scenario.data)
+    assert isinstance(data, Partitioned)
+    is_given = data.given_arrays is not None and data.given_arrays.has_test_set
+    is_random = data.time_split is None
+
+    def read(settings: Mapping[str, Any]) -> dict[str, Any]:
+        section = settings["data"]
+        keys = {f"data.{key}": section.get(key) for key in (_TEST_KEYS if part == TEST else _TEST_KEYS + _OWN_KEYS)}
+        if is_random and not is_given and hasattr(experiment.scenario.data, seed_key):
+            keys[f"data.{seed_key}"] = settings["seed"] if section.get(seed_key) is None else section[seed_key]
+        if part != TEST:
+            keys |= {"validation": settings.get("validation"), "seed": settings["seed"] if is_random else None}
+        return keys
+
+    now = read(to_mapping(experiment.scenario))
+    return {key: value for key, value in read(source.scenario).items() if value != now[key]}
+
+
+def _describe_leak(part: str, experiment: Experiment, source: RunMetadata) -> str:
+    before, now = _list_data_files(experiment, source)
+    is_same = {*before.values()} == {*now.values()}
+    is_same &= bool(now) or source.scenario["data"]["dataset"] == experiment.scenario.data.dataset
+    changes = _list_split_changes(part, experiment, source)
+    if part != TEST:
+        key = "validation" if part == VALIDATION else "data.test_per_client"
+        remedy = f"train both runs with the same data, clients, `seed` and `{key}`"
+    elif changes and is_same:
+        settings = (f"`{key}: {json.dumps(value)}`" for key, value in changes.items())
+        remedy = f"to keep its split, set {' and '.join(settings)}"
+    else:
+        remedy = _NEW_TEST_SET
+    return f"the run in `model.init` may have trained on some of the {part} examples; {remedy}"
+
+
+def _list_differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> Iterator[str]:
+    lists = {
+        "columns": (_list_inputs(before), _list_inputs(now)),
+        "labels": [np.ravel(record.get("label") or ()).tolist() for record in (before, now)],
+        "classes": (before.get("classes"), now["classes"]),
+    }
+    for name, (old, new) in lists.items():
+        if old and new and old != new:
+            yield (
+                f"the weights were trained with the {name} {join_names_for_message(old)}, but now get "
+                f"{join_names_for_message(new)}; they are matched by position"
+            )
+    scales = {
+        "inputs (`data.normalise`, `data.divide_by`)": (before, now),
+        "label (`data.scale_label`)": (before.get("label_scale", {}), now.get("label_scale", {})),
+    }
+    for name, (old, new) in scales.items():
+        if not _have_same_scale(old, new):
+            yield f"the weights were trained with another scaling of the {name}, so they may fit badly at first"
+
+
+def _list_inputs(record: Mapping[str, Any]) -> list[str]:
+    names = []
+    for feature in record.get("features") or ():
+        names += [f"{feature['column']}={name}" for name in feature["categories"] or ()] or [feature["column"]]
+    return names
+
+
+def _have_same_scale(*records: Mapping[str, Any]) -> bool:
+    old, new = (
+        np.reshape([one.get("mean") or 0, one.get("std") or 1], (2, -1)) * one.get("divide_by", 1) for one in records
+    )
+    # Another order of the same rows changes the last digits.
+    return old.shape == new.shape and bool((np.abs(old - new) <= 0.01 * old[1]).all())

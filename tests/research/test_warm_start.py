@@ -1,0 +1,102 @@
+"""A run that starts from another's weights says when its scores or its epsilon may mislead."""
+
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import fedsim
+from fedsim.cli import main
+from fedsim.core import ScenarioError
+from fedsim.data.fingerprints import combine, hash_rows
+from tests.research.conftest import BASE
+from tests.research.test_predict import FORECAST, LOG, TABLE
+from tests.research.test_predict_scores import PLAIN, make_log
+
+pytestmark = pytest.mark.slow
+WARM = {"model.init": "runs/0", "rounds": 1}
+
+
+def leak(run):
+    return run.summary["warm_start"].get("unreliable", "")
+
+
+@pytest.fixture
+def fit(train):
+    def fit(frame, keys=WARM, **options):
+        frame.to_csv("log.csv", index=False)
+        return train({"data": TABLE | options, **keys}, PLAIN)
+
+    return fit
+
+
+@pytest.mark.parametrize("lost", [(), ("examples.npz",), ("examples.npz", "preprocessing.json")])
+def test_another_seed_leaks_unless_the_split_is_kept(lost, train, caplog):
+    source = train({})
+    for name in lost:
+        (source.folder / name).unlink()
+    assert not leak(train(WARM | {"seed": 1, "data.test_split_seed": 0}))
+    assert "model.init" not in caplog.text
+    assert "test_split_seed: 0" in leak(train(WARM | {"seed": 1, "model.init": "runs/0/params.npz"}))
+    assert "test_split_seed" in caplog.text
+    assert "validation" in leak(train(WARM | {"validation": 0.2}))
+
+
+def test_tables_mark_a_leak_and_a_later_run_inherits_it(train, capsys):
+    train({})
+    train(WARM | {"seed": 1})
+    assert leak(train(WARM | {"seed": 1, "model.init": "runs/1"}))
+    assert "test_per_client" in leak(train(WARM | {"seed": 1, "data.test_split_seed": 0, "evaluate.clients": "all"}))
+    for folder, is_marked in (("runs/0", False), ("runs/1", True)):
+        capsys.readouterr()
+        assert main(["table", folder]) == 0
+        text = capsys.readouterr().out
+        assert ("unreliable" in text, "test_split_seed" in text) == (is_marked, is_marked)
+
+
+def test_rows_are_recognized_in_a_changed_file(fit):
+    repeating = pd.concat([LOG, LOG[::3]])
+    fit(repeating, {})
+    assert not leak(fit(repeating.iloc[:, ::-1], normalise="channel"))
+    assert not leak(fit(make_log(1)))
+    assert leak(fit(repeating[::-1]))
+    assert leak(fit(pd.concat([repeating, make_log(1)[:9]]), normalise="channel"))
+
+
+def test_a_log_leaks_only_if_its_test_period_moves_back(fit):
+    log = LOG.round({"load": 1})
+    fit(log[log.index % 40 < 35], {}, **FORECAST)
+    assert not leak(fit(log, **FORECAST))
+    assert leak(fit(log, **FORECAST, test_fraction=0.5))
+
+
+def test_other_columns_classes_and_scaling_are_named(fit, caplog):
+    fit(LOG, {})
+    fit(LOG.replace("low", "mild"), features=["mode", "heat"], divide_by=2)
+    assert all(word in caplog.text for word in ("columns", "mild", "divide_by"))
+
+
+def test_epsilon_does_not_cover_the_source(train):
+    train({})
+    run = train(WARM | {"privacy": {"kind": "dp_sgd", "clip": 1.0, "noise": 4.0, "delta": 1e-5}})
+    assert run.summary["privacy"]["not_covered"] == ["model.init"]
+    shutil.rmtree("runs/0")
+    assert len(run.predict("data.npz")) == 180
+
+
+def test_overwrite_deletes_no_input(train):
+    source, warm = train({}), train(WARM)
+    Path("link.npz").symlink_to("runs/0/params.npz")
+    for init in ("runs/0", "link.npz"):
+        with pytest.raises(ScenarioError, match=r"model\.init"):
+            fedsim.run(BASE, model__init=init, out="runs/0", overwrite=True)
+    with pytest.raises(ScenarioError, match=r"model\.init"):
+        fedsim.branch(warm.folder, rounds=3, out="runs/0", overwrite=True)
+    assert source.load_model()
+
+
+def test_fingerprints_equal_those_in_stored_runs():
+    x = np.arange(256)[None]
+    assert combine(hash_rows(x), hash_rows(x.astype(np.uint8))).tolist() == [5851222985247914320]
