@@ -1,10 +1,11 @@
-"""Compare fedsim with Flower's engine, pfl-research and a plain PyTorch loop, on the same workloads.
+"""Compare fedsim with Flower's engine, pfl-research, and plain loops in JAX and PyTorch, on the same workloads.
 
     python -m benchmarks.compare [--workload W1 W2 W3] [--rounds 20] [--repeat 3] [--save]
 
 The systems run one after the other, each in a new process, and this is repeated `--repeat` times. Ratios are computed
 within each repetition and their median is reported, so a temporary slowdown of the machine affects both sides alike.
-The variable PFL names the folder where pfl-research is installed. `--only` selects systems.
+The variable PFL names the folder where pfl-research is installed, and the JAX loop needs `pip install jax`.
+`--only` selects systems.
 """
 
 from __future__ import annotations

@@ -182,6 +182,23 @@ def pfl(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tup
     return ends, peak_rss_bytes()
 
 
+def jax(workload: Workload, rounds: int, data: Path) -> tuple[list[float], int]:
+    """Run FedAvg with each round as one compiled JAX function."""
+    from fedsim.metrics.summary import peak_rss_bytes
+
+    return run_jax_rounds(workload, rounds, time.time), peak_rss_bytes()
+
+
+def run_jax_rounds(workload: Workload, rounds: int, clock: Callable[[], float]) -> list[float]:
+    from benchmarks.jax_round import compile_round
+
+    run_round, ends = compile_round(workload, _module(workload)), []
+    for _ in range(rounds):
+        run_round()
+        ends.append(clock())
+    return ends
+
+
 def _module(workload: Workload) -> Any:
     import torch
 
@@ -233,5 +250,6 @@ CONTESTANTS: dict[str, Callable[[Workload, int, Path], tuple[list[float], int]]]
     "fedsim, two Ray workers": _fedsim(kind="ray", nodes=2, hosts=2),
     "Flower's engine": flower,
     "pfl-research": pfl,
+    "JAX loop": jax,
     "plain PyTorch loop": plain,
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from functools import partial
 from typing import Any
 
 os.environ.setdefault("XLA_FLAGS", "--xla_cpu_multi_thread_eigen=false intra_op_parallelism_threads=1")
@@ -61,36 +62,42 @@ def _run_layer(layer: ops.Layer, weights: dict[int, Any], key: Any, x: Any, othe
     raise ops.UnsupportedError(layer.name)
 
 
+def convert_weights(module: nn.Module) -> dict[int, Any]:
+    return {
+        id(w): jnp.array((w.permute(2, 3, 1, 0) if w.ndim == 4 else w.t()).detach().numpy())
+        for w in module.parameters()
+    }
+
+
+def predict(table: ops.Table, weights: Any, x: Any, key: Any = None) -> Any:
+    values = [x]
+    for layer in table.layers:
+        values.append(_run_layer(layer, weights, key, *(values[index] for index in layer.inputs)))
+    return values[-1]
+
+
+def compute_loss(table: ops.Table, weights: Any, x: Any, y: Any, key: Any = None) -> Any:
+    return -jnp.take_along_axis(jax.nn.log_softmax(predict(table, weights, x, key)), y[:, None], 1).mean()
+
+
 class JaxSteps:
     """Times steps on one random batch, and an evaluation on `evaluated` examples."""
 
     def __init__(self, module: nn.Module, shape: tuple[int, ...], batch: int, evaluated: int, momentum: float) -> None:
         table, key = trace_table(module, shape), jax.random.key(0)
         self._batch = batch
-        self._start = {
-            id(w): jnp.array((w.permute(2, 3, 1, 0) if w.ndim == 4 else w.t()).detach().numpy())
-            for w in module.parameters()
-        }
+        self._start = convert_weights(module)
         self._data = jax.random.uniform(key, (batch, *shape[1:], shape[0])), jnp.arange(batch) % 10, key
         self._passes = -(-evaluated // 512)
         self._test = jax.random.uniform(key, (evaluated // self._passes, *shape[1:], shape[0]))
 
-        def predict(weights: Any, x: Any, key: Any = None) -> Any:
-            values = [x]
-            for layer in table.layers:
-                values.append(_run_layer(layer, weights, key, *(values[index] for index in layer.inputs)))
-            return values[-1]
-
-        def loss(weights: Any, x: Any, y: Any, key: Any) -> Any:
-            return -jnp.take_along_axis(jax.nn.log_softmax(predict(weights, x, key)), y[:, None], 1).mean()
-
         def step(weights: Any, velocity: Any, *data: Any) -> Any:
-            gradient = jax.grad(loss)(weights, *data)
+            gradient = jax.grad(partial(compute_loss, table))(weights, *data)
             if momentum:
                 velocity = gradient = jax.tree.map(lambda v, g: momentum * v + g, velocity, gradient)
             return jax.tree.map(lambda w, g: w - 0.001 * g, weights, gradient), velocity
 
-        self._step, self._predict = jax.jit(step, donate_argnums=(0, 1)), jax.jit(predict)
+        self._step, self._predict = jax.jit(step, donate_argnums=(0, 1)), jax.jit(partial(predict, table))
         self.measure(batch)
 
     def measure(self, trained: int) -> float:

@@ -1,0 +1,133 @@
+"""Time the README's scenarios, with default settings, beside an earlier release.
+
+    git worktree add --detach /tmp/other 5fb60a85 && python -P /tmp/other/clients/kernels/native/build.py
+    python -m benchmarks.small_models --other /tmp/other [--parts round start comparison] [--turns 3] [--jax] [--save]
+
+Both checkouts run in this environment, in turn, on the other checkout's scenario files. A ratio is the turns' median.
+
+- `round`: the quickstart's time from round 20 to round 280, with its evaluations and all metrics. `--jax` adds a round
+  of FedAvg of the same size (`benchmarks.jax_round`), which needs `pip install jax`.
+- `start`: the whole command `fedsim run` for one round of the quickstart, and `python -c "import torch"`.
+- `comparison`: the whole command `fedsim compare` for first-comparison.yaml, once.
+- `check` and `ci`, only on request: each checkout's own `./check` or `.ci/run`, once.
+
+Times are wall times. On a busy machine, `--cpu` gives a rough idea; it misses workers that no parent waits for.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from benchmarks.report import publish, table
+
+HERE = Path(__file__).resolve().parents[1]
+PARTS = ("round", "start", "comparison")
+GATES = {"check": "./check", "ci": ".ci/run"}
+_ROUNDS = """
+import sys, time, fedsim
+clock, ends = getattr(time, sys.argv[1]), {}
+fedsim.run(sys.argv[2], callbacks=lambda round, _: ends.update({round: clock()}))
+print((ends[280] - ends[20]) / 260)
+"""
+_JAX_ROUNDS = """
+import sys, time
+from benchmarks.contestants import run_jax_rounds
+from benchmarks.workloads import WORKLOADS
+ends = run_jax_rounds(WORKLOADS["Q"], 300, getattr(time, sys.argv[1]))
+print((ends[280] - ends[20]) / 260)
+"""
+
+
+@dataclass(frozen=True)
+class Checkout:
+    """Runs commands in an empty folder, with one checkout's fedsim."""
+
+    root: Path
+    counts_cpu: bool
+
+    def call(self, *command: str | Path) -> str:
+        with tempfile.TemporaryDirectory() as folder:
+            path = os.pathsep.join(filter(None, [str(self.root), os.environ.get("PYTHONPATH")]))
+            environment = os.environ | {"PYTHONPATH": path}
+            done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+        if done.returncode:
+            sys.exit(f"{self.root}: a command failed:\n{done.stdout[-2000:]}{done.stderr[-2000:]}")
+        return done.stdout
+
+    def time_command(self, *command: str | Path) -> float:
+        began = self._read_clock()
+        self.call(*command)
+        return self._read_clock() - began
+
+    def time_fedsim(self, *arguments: str | Path) -> float:
+        return self.time_command(sys.executable, "-m", "fedsim", *arguments)
+
+    def time_round(self, program: str, *arguments: Path) -> float:
+        clock = "process_time" if self.counts_cpu else "perf_counter"
+        return 1000 * float(self.call(sys.executable, "-c", program, clock, *arguments))
+
+    def _read_clock(self) -> float:
+        return os.times().children_user + os.times().children_system if self.counts_cpu else time.perf_counter()
+
+
+def take_turns(turns: int, *timers: Callable[[], float]) -> np.ndarray:
+    """Return the times (timers, turns)."""
+    return np.array([[timer() for timer in timers] for _ in range(turns)]).T
+
+
+def describe(title: str, other: np.ndarray, own: np.ndarray) -> list[str]:
+    return [title, *(f"{np.median(values):.2f}" for values in (other, own, other / own))]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--other", type=Path, required=True, help="a checkout of the other release")
+    parser.add_argument("--parts", nargs="+", choices=[*PARTS, *GATES], default=PARTS)
+    parser.add_argument("--turns", type=int, default=3)
+    parser.add_argument("--jax", action="store_true", help="also time a round in JAX")
+    parser.add_argument("--cpu", action="store_true", help="measure CPU time")
+    parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
+    options = parser.parse_args()
+    other, own = both = [Checkout(root.resolve(), options.cpu) for root in (options.other, HERE)]
+    quickstart, comparison = (other.root / "scenarios" / f"{name}.yaml" for name in ("quickstart", "first-comparison"))
+    one_round = "run", quickstart, "--set", "rounds=1"
+    for checkout in both:
+        # The first run compiles Python's bytecode.
+        checkout.time_fedsim(*one_round)
+    rows = []
+    if "round" in options.parts:
+        timers = [partial(checkout.time_round, _ROUNDS, quickstart) for checkout in both]
+        if options.jax:
+            timers.append(partial(own.time_round, _JAX_ROUNDS))
+        before, now, *jax = take_turns(options.turns, *timers)
+        rows.append(describe("The quickstart's round, ms", before, now))
+        rows += [describe("The same, with JAX as the other", times, now) for times in jax]
+    if "start" in options.parts:
+        timers = [partial(checkout.time_fedsim, *one_round) for checkout in both]
+        timers.append(partial(own.time_command, sys.executable, "-c", "import torch"))
+        before, now, torch = take_turns(options.turns, *timers)
+        rows.append(describe("A run of one round, s", before, now))
+        rows.append(describe("The same, over `import torch`", before / torch, now / torch))
+    if "comparison" in options.parts:
+        timers = [partial(checkout.time_fedsim, "compare", comparison) for checkout in both]
+        rows.append(describe("`first-comparison.yaml`, s", *take_turns(1, *timers)))
+    for script in (GATES[part] for part in options.parts if part in GATES):
+        timers = [partial(checkout.time_command, checkout.root / script) for checkout in both]
+        rows.append(describe(f"`{script}`, s", *take_turns(1, *timers)))
+    header = ["CPU time" if options.cpu else "Wall time", "Other", "This release", "Speed"]
+    publish("Small models", table(header, rows), options.save)
+
+
+if __name__ == "__main__":
+    main()
