@@ -15,10 +15,11 @@ def main() -> int:
         sys.stderr.write(f"{why}\n")
         return 2
     try:
-        from fedsim.cli import main as command_line
         from fedsim.system import garbage_collection
 
         garbage_collection.raise_gc_threshold()
+        from fedsim.cli import main as command_line
+
         code = command_line()
         garbage_collection.skip_garbage_collection_at_exit()
     except KeyboardInterrupt:

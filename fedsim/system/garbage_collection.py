@@ -7,8 +7,9 @@ reference cycles takes a quarter of the start-up time, and freeing them at exit 
 from __future__ import annotations
 
 import gc
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from fedsim.system.process_resources import has_files_open_for_writing, release_freed_memory
 
@@ -36,6 +37,12 @@ def exempting_objects_from_gc() -> Iterator[None]:
         gc.freeze()
         if collecting:
             gc.enable()
+
+
+def importing_libraries() -> AbstractContextManager[None]:
+    """Exempt the objects of a command's imports from collections, unless the command runs inside another program."""
+    is_own_process = gc.get_threshold()[0] == COLLECTION_THRESHOLD and "torch" not in sys.modules
+    return exempting_objects_from_gc() if is_own_process else nullcontext()
 
 
 class UncollectedBytesCounter:

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from fedsim.cli.options import DeviceOption, OverwriteRunOption, ScenarioArgument, SetOption, collect_scenario_overrides
+from fedsim.system.garbage_collection import importing_libraries
 
 
 def run(
@@ -24,21 +25,23 @@ def run(
     --------
     fedsim run mine.yaml --set rounds=20 --out runs/short
     """
-    from fedsim.backends.processes.fork_server_prestart import prestart_fork_server
-    from fedsim.core import NonFiniteError
-    from fedsim.scenario import find_warnings, load
-    from fedsim.scenario.loading import load_for_single_run
+    with importing_libraries():
+        from fedsim.backends.processes.fork_server_prestart import prestart_fork_server
+        from fedsim.core import NonFiniteError
+        from fedsim.scenario import find_warnings, load
+        from fedsim.scenario.loading import load_for_single_run
 
     loaded = load_for_single_run(lambda more: load(scenario, [*collect_scenario_overrides(set_, device), *more]))
     for warning in () if quiet else find_warnings(loaded, single_run=True):
         typer.echo(str(warning), err=True)
 
     with prestart_fork_server(loaded) as fork_server:
-        from rich.console import Console
-
         # Import the engine only now, so that scenario errors are reported without waiting for PyTorch.
-        from fedsim.engine.run.run import execute_run
-        from fedsim.metrics.sinks.console import ConsoleSink
+        with importing_libraries():
+            from rich.console import Console
+
+            from fedsim.engine.run.run import execute_run
+            from fedsim.metrics.sinks.console import ConsoleSink
 
         sinks = [] if quiet else [ConsoleSink(Console())]
         note = None if quiet else sinks[0].add_note
