@@ -21,7 +21,7 @@ from fedsim.scenario.sections import requires_deterministic_gpu_kernels
 from fedsim.strategies.gossip import Gossip
 from fedsim.study.forking import count_worker_processes
 from fedsim.study.run_execution import resolve_local_device
-from fedsim.system.garbage_collection import free_finished_runs
+from fedsim.system.garbage_collection import FINISHED_RUNS
 
 MAX_RUNS_PER_GROUP = 64
 """The maximum number of runs that train together. This many are enough to fill the batches."""
@@ -134,5 +134,5 @@ def execute_runs_in_shared_batches(runs: Mapping[int, Suspendable[RunResult]], o
 
     queue = deque(runs.items())
     while queue:
-        free_finished_runs()
+        FINISHED_RUNS.collect_if_above_byte_limit(MEMORY_BUDGET_BYTES // 4)
         JointRunTrainer(on_result).run_all(queue, MEMORY_BUDGET_BYTES)
