@@ -30,29 +30,29 @@ class BatchSizes:
     sizes : (clients, steps) the size of each batch, or 0 after a client's last step. It has one row if `is_uniform`.
     steps : the number of local steps for each row of `sizes`.
     examples : the number of examples processed for each row of `sizes`, including repeats.
-    active_counts : for each local step, the number of clients (rows of `sizes`) that are still training.
-    max_sizes : the size of the largest batch in each step.
     is_uniform : whether all clients have the same batch sizes, which are then stored only once.
     """
 
     sizes: Integers
     steps: Integers
     examples: Integers
-    active_counts: list[int]
-    max_sizes: list[int]
     is_uniform: bool
 
     @classmethod
     def from_sizes(cls, sizes: Integers) -> BatchSizes:
         """Create a `BatchSizes` from an array of batch sizes with one row per client and one column per local step."""
-        return cls(
-            sizes,
-            steps=(sizes > 0).sum(axis=1, dtype=np.int64),
-            examples=sizes.sum(axis=1, dtype=np.int64),
-            active_counts=[count for count in np.count_nonzero(sizes, axis=0).tolist() if count],
-            max_sizes=sizes.max(axis=0).tolist(),
-            is_uniform=len(sizes) == 1,
-        )
+        steps = np.add.reduce(np.sign(sizes), 1, np.int64)
+        return cls(sizes, steps, examples=np.add.reduce(sizes, 1, np.int64), is_uniform=len(sizes) == 1)
+
+    @cached_property
+    def active_counts(self) -> list[int]:
+        """For each local step, the number of rows of `sizes` that are still training."""
+        return [count for count in np.count_nonzero(self.sizes, axis=0).tolist() if count]
+
+    @cached_property
+    def max_sizes(self) -> list[int]:
+        """The size of the largest batch in each step."""
+        return list(self.sizes.max(axis=0).tolist())
 
     @cached_property
     def example_weights(self) -> npt.NDArray[np.float32]:

@@ -38,6 +38,7 @@ from fedsim.clients.kernels.native.evaluation import NativeForward
 from fedsim.clients.kernels.native.examples import Batch, Dataset
 from fedsim.clients.kernels.native.selection import is_small
 from fedsim.clients.kernels.tracing.table import UnsupportedError
+from fedsim.clients.kernels.tracing.tracer import get_known_table
 from fedsim.clients.personal.stacked_prediction import compute_stacked_logits, predicts_as_plain_mlp
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.clients.training import Trainer
@@ -184,9 +185,10 @@ class Evaluator:
             self._rules &= KERNELS_OF_0_3
         self._forward = choose_evaluation_forward_fn(self._module, kernel, self.data.input_shape, rules=self._rules)
         if kernel == "native":
+            table = get_known_table(self._config, self._module, self.data.input_shape)
             # A module may use other layers in eval mode than in training.
             with suppress(UnsupportedError):
-                self._forward = NativeForward(self._module, self.data.input_shape, self._rules)
+                self._forward = NativeForward(self._module, self.data.input_shape, self._rules, table)
         self._kernel = kernel
 
     @cached_property
@@ -407,10 +409,11 @@ class Evaluator:
         """Whether batched products can serve. Their rounding changes an accuracy only if two logits almost tie."""
         if not self._rules.tuned_evaluation or not self._counts_hits or self._module_buffers:
             return False
-        if self._kernel == "stack" and not self._config.is_custom_module:
-            return True
         is_native = self._kernel == "native" and self._rules.native_small_models and is_small(self._module, self._rules)
-        return (is_native or self._kernel == "stack") and predicts_as_plain_mlp(self._module, self._read_trial_batch())
+        if not is_native and self._kernel != "stack":
+            return False
+        is_known = self._config.training_kernel_name == "stack" and not self._config.is_custom_module
+        return is_known or predicts_as_plain_mlp(self._module, self._read_trial_batch())
 
     def _read_trial_batch(self) -> Tensor:
         return copy_to_tensor(self._test.x[np.arange(TRIAL_EXAMPLES) % len(self._test)], self._device)

@@ -35,6 +35,7 @@ from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
 from fedsim.clients.kernels.tracing.table import UnsupportedError
+from fedsim.clients.kernels.tracing.tracer import get_known_table
 from fedsim.core import ClientData, Layout, LocalTrainingConfig, TargetSpec
 from fedsim.data import QuadraticData
 from fedsim.models import Model
@@ -133,7 +134,9 @@ class KernelFactory:
         selection.check_input_type(self.work, module, tokens=tokens)
         y = None if sample is None else sample[1]
         needs_two = bool((self.module_check or _BUILT_IN).running_stats_layers)
-        plan = selection.plan_training(self.work, module, self.data.input_shape, loss, y, needs_two_examples=needs_two)
+        shape = self.data.input_shape
+        table = get_known_table(self.config, module, shape)
+        plan = selection.plan_training(self.work, module, shape, loss, y, needs_two_examples=needs_two, table=table)
         needs_python = plan.program.dropouts or self.module_buffers or not plan.has_cross_entropy
         if needs_python and not allows_python:
             raise UnsupportedError("its steps need Python")

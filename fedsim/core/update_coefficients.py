@@ -99,10 +99,13 @@ def _compute_request_coefficients(request: SumRequest, cohort: Cohort, width: in
         coefficients[:num_participants] = request.fresh
         return coefficients
     # If a client is in a buffer again, its stored update is by then the delta at the previous position.
-    repeats = np.flatnonzero(cohort.clients[1:] == cohort.clients[:-1]) + 1
+    repeats = (cohort.clients[1:] == cohort.clients[:-1]).nonzero()[0] + 1
     if request.over == "cohort":
         coefficients[:num_participants] = request.fresh
         stale = np.asarray(request.stale)
+        if not len(repeats):
+            coefficients[num_participants:][cohort.clients] = stale
+            return coefficients
         coefficients[num_participants + np.delete(cohort.clients, repeats)] = np.delete(stale, repeats)
         coefficients[repeats - 1] += stale[repeats]
         return coefficients

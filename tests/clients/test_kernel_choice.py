@@ -150,7 +150,7 @@ class LogSoftmaxMlp(nn.Module):
 
 def test_a_stored_run_resumes_with_the_kernel_that_it_began_with(tmp_path):
     scenario = {"name": "old", "rounds": 1, "data": {"dataset": "digits", "clients": 4}, "engine": {"kind": "serial"}}
-    scenario |= {"client": {"local_steps": 1}, "model": {"name": f"{__file__}:LogSoftmaxMlp"}}
+    scenario |= {"client": {"local_steps": 1, "kernel": "torch"}, "model": {"name": f"{__file__}:LogSoftmaxMlp"}}
     assert fedsim.run(scenario, out=tmp_path / "run").summary["engine"]["training"].startswith("stack")
     path = tmp_path / "run" / ".run.json"
     note = json.loads(path.read_text())

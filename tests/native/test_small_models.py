@@ -5,17 +5,22 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from fedsim.clients import batches
 from fedsim.clients.kernels.lanes.batching import MultiLaneTrainer
 from fedsim.clients.kernels.native import network
+from fedsim.clients.kernels.native.batches import draw_lane_batches
 from fedsim.clients.kernels.native.examples import Dataset
 from fedsim.clients.kernels.native.sums import add_rows
 from fedsim.clients.kernels.native.whole_lane import WholeLane
+from fedsim.clients.kernels.tracing.tracer import get_known_table, trace_table
 from fedsim.clients.node import Node, collect_lanes_to_train_together, finish_training_tasks
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, Task, TrainingAdjustments
 from fedsim.core.behaviors import Behaviors
 from fedsim.engine.experiment import build_experiment
+from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
+from fedsim.models.modules.building import build_model
 from fedsim.scenario import from_dict
 from tests.clients.fakes import collect, ragged, with_targets
 from tests.clients.test_streams import assert_as_alone, assert_same
@@ -81,6 +86,30 @@ def test_one_call_has_the_bits_of_a_call_for_each_client(seed, calls, monkeypatc
     alone = collect(trainer, clients, **inputs)
     assert_same(together, alone)
     np.testing.assert_array_equal(together.optimizer_state, alone.optimizer_state)
+
+
+def test_the_library_draws_the_batches_that_numpy_draws():
+    r = np.random.default_rng(0)
+    for seed in range(300):
+        amount = {("local_steps", "local_epochs")[seed % 2]: int(r.integers(1, 6))}
+        work = LocalTrainingConfig(batch_size=int(r.integers(1, 20)), drop_last=seed % 3 == 0, **amount)
+        counts = r.integers(r.choice([3, 30, 300]), size=r.integers(1, 6))
+        inputs = work, seed, int(r.integers(1, 99)), r.integers(10**6, size=len(counts)), counts, TrainingAdjustments()
+        found, expected = draw_lane_batches(*inputs), batches.draw_lane_batches(*inputs)
+        rows = np.arange(len(counts))
+        sizes = expected.batch_sizes.select_clients(rows)
+        np.testing.assert_array_equal(found.batch_sizes.select_clients(rows), sizes, strict=True)
+        np.testing.assert_array_equal(found.positions[sizes > 0], expected.positions[sizes > 0], strict=True)
+
+
+@pytest.mark.parametrize(("config", "shape"), [(Linear(), (3,)), (Mlp(hidden=(5, 1)), (2, 3)), (Mlp(), SHAPE)])
+def test_a_known_table_equals_the_traced_one(config, shape):
+    module = build_model(config, shape, 4)
+    known, traced = get_known_table(config, module, shape), trace_table(module, shape)
+    assert known.submodules == traced.submodules
+    for ours, theirs in zip(known.layers, traced.layers, strict=True):
+        assert (ours.inputs, ours.shape, ours.name) == (theirs.inputs, theirs.shape, theirs.name)
+        assert (type(ours.operation), vars(ours.operation)) == (type(theirs.operation), vars(theirs.operation))
 
 
 def test_a_long_lane_returns_to_python_for_signals(calls, monkeypatch):

@@ -12,6 +12,7 @@ from fedsim.core.vector_pool import VectorPool
 
 Floats = npt.NDArray[np.float32]
 Integers = npt.NDArray[np.int64]
+FLOAT32, FLOAT64 = np.dtype(np.float32), np.dtype(np.float64)
 LINE = 16
 """The floats in a cache line."""
 
@@ -28,16 +29,18 @@ def allocate(size: int, aligned_at: int = 0, pool: VectorPool | None = None) -> 
     return memory[first : first + size]
 
 
-def get_address(array: npt.NDArray[Any] | None, size: int, dtype: npt.DTypeLike = np.float32) -> int | None:
+def get_address(array: npt.NDArray[Any] | None, size: int, dtype: npt.DTypeLike = FLOAT32) -> int | None:
     """Return the address of an array, after checking that the library can read `size` entries there."""
     if array is None:
         return None
     flags = array.flags
+    # `array.ctypes` takes three times as long.
+    if flags.carray and array.size == size > 0 and array.dtype == dtype:
+        return addressof(c_char.from_buffer(array))  # type: ignore[arg-type]  # NumPy's types lack the buffer protocol.
     if array.dtype != dtype or array.size != size or not (flags.c_contiguous and flags.aligned):
         found = f"{array.dtype} of shape {array.shape} and strides {array.strides}"
         raise ValueError(f"the native kernel needs {size} contiguous entries of {np.dtype(dtype)}, got {found}")
-    # `array.ctypes` takes three times as long.
-    return addressof(c_char.from_buffer(array.data)) if size and flags.writeable else array.ctypes.data
+    return array.ctypes.data
 
 
 def locate_rows(rows: Floats | None, count: int, size: int) -> tuple[int | None, int]:
@@ -51,5 +54,6 @@ def locate_rows(rows: Floats | None, count: int, size: int) -> tuple[int | None,
 
 def as_floats(array: npt.NDArray[Any]) -> Floats:
     """Return an array in a form that the library can read, without a copy if possible."""
-    is_ready = array.dtype == np.float32 and array.flags.c_contiguous and array.flags.aligned
+    flags = array.flags
+    is_ready = array.dtype == FLOAT32 and flags.c_contiguous and flags.aligned
     return array if is_ready else np.array(array, np.float32, order="C")

@@ -32,6 +32,8 @@ class Examples:
     deviation: Floats | None = None
     moves: Integers | None = None
     fills: Floats | None = None
+    whole: Examples | None = None
+    """All rows of the same dataset, whose checks and addresses serve for every selection."""
 
     def __len__(self) -> int:
         return len(self.x if self.rows is None else self.rows)
@@ -81,6 +83,21 @@ class Examples:
 
     @cached_property
     def struct(self) -> structs.Examples:
+        if self.whole is None:
+            struct = self._describe_dataset()
+        else:
+            struct = structs.Examples.from_buffer_copy(self.whole.struct)
+        struct.rows = get_address(self.rows, len(self), np.int64)
+        if self.rows is not None and _count_indices(self.rows) > len(self.x):
+            raise IndexError(f"a row to read is outside the dataset of {len(self.x)} examples")
+        if self.moves is not None and self.fills is not None:
+            channels, struct.height, struct.width = self.x.shape[1:]
+            struct.augmentations = len(self.fills)
+            struct.moves = get_address(self.moves, len(self) * len(self.fills) * 3, np.int64)
+            struct.fills = get_address(self.fills, len(self.fills) * channels)
+        return struct
+
+    def _describe_dataset(self) -> structs.Examples:
         size, has_bytes = prod(self.x.shape[1:]), self.x.dtype == np.uint8
         has_tokens = self.x.dtype == np.int64
         struct = structs.Examples(
@@ -88,17 +105,9 @@ class Examples:
         )
         struct.x = get_address(self.x, self.x.size, self.x.dtype if has_bytes or has_tokens else np.float32)
         struct.labels = None if self.y is None else self.y.ctypes.data
-        struct.rows = get_address(self.rows, len(self), np.int64)
-        if self.rows is not None and self.rows.view(np.uint64).max(initial=0) >= len(self.x):
-            raise IndexError(f"a row to read is outside the dataset of {len(self.x)} examples")
         if self.mean is not None and self.deviation is not None:
             struct.mean = get_address(self.mean, size)
             struct.deviation = get_address(self.deviation, size)
-        if self.moves is not None and self.fills is not None:
-            channels, struct.height, struct.width = self.x.shape[1:]
-            struct.augmentations = len(self.fills)
-            struct.moves = get_address(self.moves, len(self) * len(self.fills) * 3, np.int64)
-            struct.fills = get_address(self.fills, len(self.fills) * channels)
         return struct
 
 
@@ -152,6 +161,7 @@ class Dataset:
             self._deviation = as_floats(np.broadcast_to(data.std, data.input_shape))
             if "crop" in augment:
                 self._fills[np.array(augment) == "crop"] = (-data.mean / data.std).reshape(-1)
+        self._whole = Examples(data.x, data.y, None, data.divisor, self._mean, self._deviation)
 
     @classmethod
     def open(cls, data: ClientData, augment: tuple[str, ...]) -> Dataset | None:
@@ -178,4 +188,6 @@ class Dataset:
     def select_rows(self, rows: Integers, moves: Integers | None = None) -> Examples:
         data = self._data
         rows = np.ascontiguousarray(rows, np.int64)
-        return Examples(data.x, data.y, rows, data.divisor, self._mean, self._deviation, moves, self._fills)
+        return Examples(
+            data.x, data.y, rows, data.divisor, self._mean, self._deviation, moves, self._fills, self._whole
+        )

@@ -8,9 +8,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.clients.batches import draw_lane_batches
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.native.arrays import LINE, Floats, allocate, as_floats, round_up
+from fedsim.clients.kernels.native.batches import draw_lane_batches
 from fedsim.clients.kernels.native.client import Client, Lane, Workspace
 from fedsim.clients.kernels.native.plan import NativePlan
 from fedsim.clients.kernels.native.whole_lane import WholeLane

@@ -9,7 +9,7 @@ from fedsim.clients.kernels.native.network import PASS_EXAMPLES
 from fedsim.clients.kernels.native.passes import Passes
 from fedsim.clients.kernels.native.plan import NativePlan, lower_module
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
-from fedsim.clients.kernels.tracing.table import LogSoftmax, Shape, UnsupportedError
+from fedsim.clients.kernels.tracing.table import LogSoftmax, Shape, Table, UnsupportedError
 from fedsim.clients.kernels.tracing.tracer import count_tokens
 from fedsim.core import LocalTrainingConfig, ScenarioError
 from fedsim.core.behaviors import Behaviors
@@ -60,6 +60,7 @@ def plan_training(
     y: Tensor | None,
     *,
     needs_two_examples: bool,
+    table: Table | None = None,
 ) -> NativePlan:
     """Return how the library trains a module, or raise UnsupportedError. A custom loss is tried on the targets `y`."""
     if work.memory_saving_option is not None:
@@ -72,7 +73,7 @@ def plan_training(
     named = [(name, weight) for name, weight in module.named_parameters() if id(weight) not in may_be_frozen]
     if frozen := [name for name, weight in named if not weight.requires_grad]:
         raise UnsupportedError(f"the parameter {frozen[0]} is frozen")
-    program = lower_module(module, shape, needs_two_examples=needs_two_examples, rules=work.rules)
+    program = lower_module(module, shape, needs_two_examples=needs_two_examples, rules=work.rules, table=table)
     if unused := [name for index, name in enumerate(trained) if index not in program.used_parameters]:
         raise UnsupportedError(f"the forward pass does not use the parameter {unused[0]}")
     is_own = loss == _OWN_LOSSES[program.class_axis]

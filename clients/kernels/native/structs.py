@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from ctypes import Structure, c_double, c_float, c_int64, c_void_p
+from ctypes import Structure, c_double, c_float, c_int64, c_uint64, c_void_p
 from enum import IntEnum
 from typing import Any
 
@@ -73,6 +73,14 @@ class Examples(Structure):
         (c_void_p, "mean deviation"),
         (c_int64, "height width augmentations"),
         (c_void_p, "moves fills"),
+    )
+
+
+class Draw(Structure):
+    _fields_ = _declare(
+        (c_uint64, "low high"),
+        (c_int64, "num_clients steps width epochs drops_last"),
+        (c_void_p, "clients counts positions sizes scratch"),
     )
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients.kernels.base import Float64Sums
-from fedsim.clients.kernels.native.arrays import Floats, as_floats, get_address
+from fedsim.clients.kernels.native.arrays import FLOAT32, FLOAT64, Floats, as_floats, get_address
 from fedsim.clients.kernels.native.library import load_library
 from fedsim.clients.lasting_rows import is_long, try_to_keep
 from fedsim.core.aggregation_requests import Total, Vector, add_weighted_rows, compute_inner_products
@@ -56,9 +56,9 @@ class _WaitingRows(DeferredSum):
 
 def add_rows(total: Total, weights: Vector, rows: npt.NDArray[Any]) -> Total:
     """Do what `add_weighted_rows` does, adding each row to the total in turn. The result may be a `DeferredSum`."""
-    if rows.dtype != np.float32:
+    if rows.dtype != FLOAT32:
         return add_weighted_rows(total, weights, rows)
-    if not is_long(rows.shape[1]) and not isinstance(total, _WaitingRows):
+    if not is_long(rows.shape[1]):
         return _add_rows_now(total, weights, as_floats(rows))
     waiting = total if isinstance(total, _WaitingRows) else _WaitingRows(total, rows.shape[1])
     # Not sooner, because the last rows of a node can go straight into the total of all nodes.
@@ -71,9 +71,11 @@ def add_rows(total: Total, weights: Vector, rows: npt.NDArray[Any]) -> Total:
 def _add_rows_now(start: Vector | None, weights: Vector, rows: Floats) -> Vector:
     count, size = rows.shape
     total = allocate_sum(size) if start is None else start
-    target = get_address(total, size, np.float64)
-    weights = np.ascontiguousarray(weights, np.float64)
-    factors = get_address(weights, count, np.float64)
+    target = get_address(total, size, FLOAT64)
+    if weights.shape != (count,):
+        raise ValueError(f"expected one weight for each of {count} rows, got the shape {weights.shape}")
+    # Copying a few weights is faster than taking their address.
+    factors = np.asarray(weights, FLOAT64).tobytes()
     source = None if start is None else target
     load_library().fedsim_add_rows(target, source, factors, get_address(rows, count * size), count, size)
     return total
@@ -107,12 +109,12 @@ def _multiply(function: Callable[..., None], results: Vector, left: Floats, righ
     left, right = as_floats(left), as_floats(right)
     x = get_address(left, left.size)
     y = x if right is left else get_address(right, left.size)
-    function(get_address(results, results.size, np.float64), x, y, *left.shape)
+    function(get_address(results, results.size, FLOAT64), x, y, *left.shape)
     return results
 
 
 def _can_multiply(left: npt.NDArray[Any], right: npt.NDArray[Any]) -> bool:
-    return bool(left.dtype == right.dtype == np.float32) and left.shape == right.shape
+    return bool(left.dtype == right.dtype == FLOAT32) and left.shape == right.shape
 
 
 def _locate_rows(rows: Floats) -> list[int]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Set
 from inspect import isfunction
+from math import prod
 from traceback import walk_tb
 from typing import Any
 
@@ -21,6 +22,9 @@ from fedsim.clients.kernels.tracing.graph import record_graph
 from fedsim.clients.kernels.tracing.sequence_builder import SequenceBuilder
 from fedsim.clients.kernels.tracing.table import Layer, Shape, Table, UnsupportedError
 from fedsim.core.behaviors import CURRENT, Behaviors
+from fedsim.models import Model
+from fedsim.models.linear import Linear
+from fedsim.models.mlp import Mlp
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.model_output_check import hash_module_attributes
 from fedsim.models.modules.trial_run import TRIAL_SEED, trial_run
@@ -84,6 +88,23 @@ def trace_table(
     if only is None and not is_extended and (later := [*filter(_was_added_after_0_5, table.layers)]):
         raise UnsupportedError(f"the library had no layer for {later[0].name} when the run began")
     return table
+
+
+def get_known_table(config: Model, module: nn.Module, input_shape: Shape) -> Table | None:
+    """Return the table of the model `linear` or `mlp`, or else None. Tracing would take as long as ten rounds."""
+    if type(config) not in (Linear, Mlp) or config.is_custom_module:
+        return None
+    layers = [Layer(ops.Reshape(), (0,), (prod(input_shape),), "flatten")]
+    borders: dict[str, ops.Pair] = {}
+    for name, part in module.named_modules():
+        if not isinstance(part, nn.Linear):
+            continue
+        if borders:
+            layers.append(Layer(ops.Activation("relu"), (len(layers),), layers[-1].shape, "relu"))
+        borders[name] = len(layers), len(layers) + 1
+        dense = ops.Dense(part.weight, part.bias)
+        layers.append(Layer(dense, (len(layers),), (part.out_features,), f"{name} (Linear)"))
+    return Table(input_shape, tuple(layers), borders | {"": (0, len(layers))})
 
 
 def count_tokens(module: nn.Module) -> int:

@@ -169,10 +169,21 @@ typedef struct {
     Clients clients;
 } Call;
 
-/* The entry points, in network.c, clients.c, adam.c and sums.c. */
+/* The batches of some clients in a round. `low` and `high` are the halves of the round's key. */
+typedef struct {
+    uint64_t low, high;
+    Index num_clients, steps, width; /* The most steps and the largest batch of any client. */
+    Index epochs, drops_last;        /* With 0 epochs, each client takes all steps. */
+    const int64_t *clients, *counts;
+    int64_t *positions, *sizes; /* [client][step][width] and [client][step] */
+    int64_t *scratch;           /* Three times the largest count. */
+} Draw;
+
+/* The entry points, in network.c, clients.c, batches.c, adam.c and sums.c. */
 typedef void Entry(Call *call);
 EXPORT Entry fedsim_forward, fedsim_backward, fedsim_differentiate, fedsim_descend, fedsim_train, fedsim_train_clients;
 EXPORT Index fedsim_scratch_size(const Call *call);
+EXPORT void fedsim_draw_batches(const Draw *draw);
 EXPORT int fedsim_is_supported(void);
 EXPORT int fedsim_is_portable(void);
 EXPORT void fedsim_update_moments(const Adam *adam);
