@@ -20,13 +20,13 @@ from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.config.key_aliases import replace_key_aliases, resolve_field_name
 from fedsim.data.plugin import get_split_seed_key
 from fedsim.scenario import Scenario, hash_input_files, override
+from fedsim.scenario.checks.idle_options import explain_idle_option
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.error_messages import did_you_mean, format_value
 from fedsim.scenario.loading import MAX_RUNS
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
 from fedsim.study.run_execution import PlannedRun
 from fedsim.study.search import pattern, race
-from fedsim.study.search.idle_options import explain_idle_option
 from fedsim.study.search.optimized_metric import remove_early_stopping_target
 from fedsim.study.search.pattern import Axis, Point, Scores, Space
 from fedsim.study.search.tuning_options import RATES, CandidateValues, HyperparameterTuningOptions

@@ -1,4 +1,4 @@
-"""Find the options on which tuning would waste its trials, because no value of theirs changes a method's training."""
+"""Find the options that tuning skips and a branch refuses, because no value of theirs changes the training."""
 
 from __future__ import annotations
 
