@@ -10,8 +10,10 @@ from hashlib import sha256
 from typing import Any, Literal
 
 from fedsim.core import ScenarioError
+from fedsim.core.behaviors import Behaviors
 from fedsim.participation.selector import Selector, get_adaptive_selector
 from fedsim.scenario import STUDY_SECTIONS, Scenario, to_mapping
+from fedsim.scenario.checks.idle_options import explain_idle_option
 from fedsim.scenario.checks.needs import walk_availability
 from fedsim.strategies.clusters.clustered import Clustered
 from fedsim.strategies.fedsteer import FedSteer
@@ -118,7 +120,9 @@ def _explain_refusal(change: Change, parent: Scenario, branch: Scenario) -> str 
     has_selector = get_adaptive_selector(parent.participation) is not None
     if key.startswith("participation.select") and has_selector and not change.is_numeric:
         return "the checkpoint holds the state of the parent's selector"
-    return None
+    if key in ("strategy.f", "strategy.inner.f") and not getattr(branch.strategy.rule, "needs_f", True):
+        return "it has no effect, because neither the rule nor a pre-aggregation uses it"
+    return explain_idle_option(branch, key, (), Behaviors())
 
 
 def _list_spent_options(scenario: Scenario, round: int) -> dict[str, str]:

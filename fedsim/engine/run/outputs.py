@@ -78,7 +78,7 @@ class RunOutputs:
         copy_plugin_sources(folder, self._scenario)
         if self.backup is None:
             describe_population(experiment, folder.path)
-        self.warm_start = check_warm_start(experiment)
+        self.warm_start = check_warm_start(experiment, is_remote=self._destination is not None)
         seen = list_seen_examples(experiment.data, self.warm_start.seen if self.warm_start else None)
         # An extension that fails gets its earlier summary back, whose checksums must still hold.
         if self.backup is None:

@@ -37,6 +37,10 @@ from fedsim.task import losses
 
 _TEST_KEYS = ("test_fraction", "test_path", "split_by", "order", "client", "label", "missing")
 _OWN_KEYS = ("test_per_client", "clients", "partition")
+_ON_CLUSTER = (
+    "a study on a cluster gets only these weights, so it cannot tell whether they have seen the test set, and no "
+    "epsilon covers them; to check, run one round of each seed on your own machine"
+)
 _NEW_TEST_SET = (
     "`data.test_split_seed` keeps a split only for the same rows in the same order, so give a test set that it has "
     "not seen (`data.test_path`, or `x_test` of arrays)"
@@ -69,10 +73,13 @@ class WarmStart:
         return {WARM_START: {"source": str(self.folder)} | ({"unreliable": self.leak} if self.leak else {})}
 
 
-def check_warm_start(experiment: Experiment) -> WarmStart | None:
+def check_warm_start(experiment: Experiment, *, is_remote: bool) -> WarmStart | None:
     """Compare the run's data with those of its source. Return None if it has no source."""
     folder = find_source_run(experiment.scenario.model, experiment.scenario.folder)
     if folder is None:
+        weights = (Path(file.path) for file in experiment.inputs if file.key[:2] == ("model", "init"))
+        if is_remote and (path := next(weights, None)) and path.suffix == ".npz":
+            return WarmStart(path.parent, None, None, (_ON_CLUSTER,))
         return None
     try:
         source = RunMetadata.read(folder)
