@@ -65,6 +65,10 @@ def test_an_added_axis_gets_a_warning_unless_the_data_are_images():
     noise, digits = np.random.default_rng(0).normal(size=(100, 16, 16)), load_digits().images[:100]
     assert warns(noise[:, :8, :3])
     assert warns(noise.cumsum(1))
+    assert warns(noise[..., :1].cumsum(1) + noise[..., 1:] / 2)
+    readings = np.random.default_rng(0).integers(256, size=(100, 32, 9), dtype=np.uint8)
+    assert warns(readings, divide_by=255)
+    assert not warns(np.tile(digits, 3).astype(np.uint8), divide_by=16)
     assert not warns(noise, layout="series")
     assert not warns(noise[:, None])
     assert not warns(digits / 16)

@@ -100,14 +100,21 @@ def has_unequal_sensors(x: Array) -> bool:
 def are_plainly_images(x: Array, *, is_convolved: bool) -> bool:
     """Return whether examples with two axes are images. `is_convolved` says that the model has a 2D convolution."""
     short, long = sorted(x.shape[1:])
+    is_oblong = long > 2 * short
     if x.dtype == np.uint8 and short >= _MIN_IMAGE_SIDE:
-        return True
-    if long > 2 * short or has_unequal_sensors(x):
+        return not is_oblong or is_convolved or all(_is_smooth(x, axis) for axis in (1, 2))
+    if is_oblong or has_unequal_sensors(x):
         return False
     if is_convolved or short < _MIN_IMAGE_SIDE:
         return is_convolved
     has_pixel_values = x.min() >= 0 and (x.max() <= 1 or np.array_equal(x, np.floor(x)))
-    # Neighboring pixels are alike in both directions, but neighboring sensors are not.
-    smooth = [np.diff(x, axis=axis).var() < 1.5 * x.var() for axis in (1, 2)]
+    smooth = [_is_smooth(x, axis) for axis in (1, 2)]
     is_usual_square = short == long and (has_pixel_values or (short >= _MNIST_SIDE and not any(smooth)))
     return bool(all(smooth) or is_usual_square)
+
+
+def _is_smooth(x: Array, axis: int) -> bool:
+    """Return whether neighbors are more alike than other pairs. Pixels are, but sensors that move together are not."""
+    x = x.astype(np.float32)
+    # The mean squared difference of all pairs is twice the variance.
+    return bool(np.square(np.diff(x, axis=axis)).mean() < 1.5 * x.var(axis, ddof=1).mean())
