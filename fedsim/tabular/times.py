@@ -49,6 +49,7 @@ _DIGIT_FORMATS = {
 }
 _START_OF_1900, _START_OF_2100 = -2_208_988_800, 4_102_444_800
 _BLANKS = sorted({*MISSING_VALUE_TEXTS, "nat"})
+_HOUR = 3600
 _SAMPLE_ROWS = 500
 _NAMED_ROWS = 3
 _MIN_ROWS_AS_EVIDENCE = 10
@@ -126,7 +127,7 @@ def parse_times(
     is_unread = np.isnan(times.values)
     column.reject_unread(is_unread & ~column.is_blank if allow_blank else is_unread, times)
     column.reject_new_cycle(times)
-    return times
+    return column.question_clock(times) if format is None else times
 
 
 def list_readings(cells: Any) -> list[Vector]:
@@ -279,6 +280,23 @@ class _Column:
         if not np.isnan(times.values).all():
             advice = f"the other rows have the format {times.format!r}, so correct the file or set `{self.key}`"
         raise TimeError(f"{named} cannot be read as a time; {advice}", int(rows[0]))
+
+    def question_clock(self, times: Times) -> Times:
+        """Add a warning if the hours run from 1 to 12 and start again within a day, as they do without AM and PM."""
+        if times.warning is not None or not times.are_dates:
+            return times
+        hours = times.values % DAY // _HOUR
+        if np.nanmin(hours) < 1 or np.nanmax(hours) != 12:
+            return times
+        steps, rows = _list_steps(times.values, self.owners)
+        # The latest row may come first.
+        steps = steps * np.sign(np.sign(steps).sum())
+        is_restart = (steps < -6 * _HOUR) & (steps > -12 * _HOUR)
+        if not is_restart.any():
+            return times
+        problem = f"the clock starts again at {self._quote(int(rows[is_restart][0]))}, and no hour exceeds 12"
+        advice = f"add AM and PM if they are missing, or set `{self.key}` to {times.format!r} to confirm these times"
+        return Times(times.values, times.format, f"{problem}; {advice}")
 
     def reject_new_cycle(self, times: Times) -> None:
         """Raise TimeError if sorting would put the next morning before the evening, or January before December."""

@@ -89,6 +89,16 @@ def test_a_time_may_have_several_columns(formats, given):
     assert not table.warnings
 
 
+@pytest.mark.parametrize("direction", [1, -1])
+@pytest.mark.parametrize("step", ["7min", "h", "5h"])
+def test_a_clock_without_am_and_pm_gets_a_warning(step, direction):
+    times = pd.date_range("2024", periods=300, freq=step)[::direction]
+    columns = {"time": times.strftime("%Y-%m-%d %I:%M")}
+    assert "time_format" in dict(read(columns, repeated_times="first").warnings)["time"]
+    assert "time" not in dict(read(columns, repeated_times="first", time_format="%Y-%m-%d").warnings)
+    assert not read({"time": times[times.hour.isin(range(1, 13))]}).warnings
+
+
 def test_a_date_without_its_hour_is_not_midnight():
     with pytest.raises(ScenarioError, match=r"data.time.*line 3"):
         read({"date": ["2024-01-31"] * 3, "clock": ["01:00", "", "03:00"]})

@@ -365,7 +365,7 @@ class TableParser:
             "time has further columns, list them all in `data.time`"
         )
         if doubt is not None:
-            advice += "; if it is misread, set `data.time_format`"
+            advice += f"; it may also be misread: {doubt}"
         if options.repeated == "error":
             raise ColumnError("time", f"{problem}; set `data.repeated_times` to first, last or mean; {advice}")
         # Clocks that are set back repeat far fewer.
@@ -386,9 +386,9 @@ class TableParser:
     def _warn_about_likely_codes(self) -> None:
         for code, names in list(self._likely_codes.items())[:MAX_LISTED_NAMES]:
             problem = f"{code:.15g} recurs far outside all other values of {join_names_for_message(names)}"
-            advice = f"if it marks a missing reading, list it, as in `missing_values: [{code:.15g}]`"
+            advice = "if it marks a missing reading, add this number to `missing_values`"
             if self.missing_values is None:
-                advice += "; `missing_values: []` says that there are no such codes"
+                advice += f", as in `missing_values: [{code:.15g}]`; `missing_values: []` says that there are no codes"
             self._warnings.append(("missing_values", f"{problem}; {advice}"))
 
     def _find_clients_of_test_rows(self, client: LabelColumn) -> Vector | None:

@@ -51,7 +51,8 @@ class WindowCutter:
         own = split.own and self._cut_index(*split.own)
         if not len(test_starts) or (own and not len(own[0])):
             advice = "shorten the window, or raise `test_fraction`, `test_per_client` or `validation`"
-            raise ColumnError("window", f"{needed}, but the held-out rows of every client are too short; {advice}")
+            lack = "are too short" if self.has_target.all() else "are too short or lack the label"
+            raise ColumnError("window", f"{needed}, but the held-out rows of every client {lack}; {advice}")
         windows: Any = WindowArray(x, self.window, x.dtype)
         targets = np.roll(y, 1 - self.span, axis=0)[: len(windows)]
         test = Examples(replace(windows, starts=test_starts, borrows_rows=True), targets[test_starts])
