@@ -116,6 +116,8 @@ class ParticipationSimulator:
             work = self.count_gradients(round, scheduled)
             if self._dropout_traces:
                 needed_s = self.clock.compute_completion_seconds(round, scheduled, work, *sizes)
+                if questions:
+                    needed_s = np.add(*self._time_questions(self.clock, round, scheduled, questions))
                 leaves = find_dropouts(self._dropout_traces, round, scheduled, needed_s)
                 attendance = replace(attendance, dropped_out=scheduled[leaves])
                 # The server waits for a client that has left as it does for a lost reply.
@@ -173,6 +175,16 @@ class ParticipationSimulator:
         self, clock: VirtualClock, round: int, arrivals: RoundArrivals, questions: tuple[Question, ...]
     ) -> float:
         """Return the wait for all answers to each question, and then for the rest of the selected clients' work."""
+        senders = arrivals.accepted
+        if self.find_lost_replies is not None:
+            senders = senders[~self.find_lost_replies(round, senders)]
+        seconds, rest_s = self._time_questions(clock, round, senders, questions)
+        return float(seconds + (arrivals.seconds if arrivals.seconds == clock.deadline_s else rest_s.max(initial=0.0)))
+
+    def _time_questions(
+        self, clock: VirtualClock, round: int, senders: Ids, questions: tuple[Question, ...]
+    ) -> tuple[float, Vector]:
+        """Return the wait for the answers, and the seconds that each sender needs afterward."""
         downloaded, trained = np.zeros((2, len(self.local_steps)), np.int64)
 
         def do_work(clients: Ids, steps: Ids, bytes_down: Ids, bytes_up: Ids | int) -> Vector:
@@ -184,13 +196,8 @@ class ParticipationSimulator:
         for question in questions:
             seconds += do_work(question.clients, question.steps, question.bytes_down, 0).max(initial=0.0)
             trained[question.clients] += question.steps * question.trains
-        if arrivals.seconds == clock.deadline_s:
-            return seconds + arrivals.seconds
-        senders = arrivals.accepted
-        if self.find_lost_replies is not None:
-            senders = senders[~self.find_lost_replies(round, senders)]
         steps = np.maximum(self.count_gradients(round, senders) - trained[senders], 0)
-        return float(seconds + do_work(senders, steps, *self.account.predict_bytes(round, senders)).max(initial=0.0))
+        return seconds, do_work(senders, steps, *self.account.predict_bytes(round, senders))
 
     def record_next_downloads(self, round: int) -> None:
         """Do nothing, because a synchronous round asks for its sizes when it begins."""

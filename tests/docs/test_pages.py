@@ -67,7 +67,7 @@ def test_complete_scenarios_in_the_manual_are_valid() -> None:
             if "rounds" in scenario and ".py:" not in text:
                 for dataset in re.findall(r"fedsim data get ([\w-]+)", page.read_text()):  # The tests download nothing.
                     text = text.replace(f"dataset: {dataset}", "dataset: digits")
-                from_dict(yaml.safe_load(text))
+                from_dict(yaml.safe_load(text.replace("file: fleet-log", f"file: {ROOT}/scenarios/traces/fleet-log")))
                 checked += 1
     assert checked > 10
 

@@ -87,6 +87,12 @@ def test_only_the_group_on_the_log_drops_out(sections):
     assert clients["availability"].tolist() == [1, 0.5, 1, 1]
 
 
+def test_a_device_must_stay_while_the_selector_waits_for_answers():
+    trace = LEAVING | {"select": {"how": "power_of_choice", "size": 2}}
+    scenario = describe([9000, 15, 15], participation=trace, devices={"steps_per_s": [0.01, 1, 1]}, rounds=1)
+    assert fedsim.run(scenario, out="a").clients["participations"].tolist()[1:] == [0, 0]
+
+
 def test_dropouts_are_refused_where_they_have_no_meaning():
     server = {"kind": "buffered", "buffer": 1, "round_s": 10}
     for sections in ({}, {"participation": "full", "groups": {"all": {"participation": LEAVING}}}):
@@ -131,12 +137,13 @@ def test_departures_are_reported_if_the_run_ends_before_the_trace_repeats(strate
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("offset", [0, "random"])
-def test_a_comparison_says_if_all_seeds_replay_the_same_days(offset, quick_studies, capsys):
-    scenario = describe([50, 90], participation=TRACE | {"offset_s": offset}, compare=["fedavg", "fedau"])
+@pytest.mark.parametrize(("offset", "end"), [(0, 90), ("random", 90), ("random", 30)])
+def test_a_comparison_says_if_all_seeds_replay_the_same_days(offset, end, quick_studies, capsys):
+    scenario = describe([20, end], participation=TRACE | {"offset_s": offset}, compare=["fedavg", "fedau"])
     Path("s.yaml").write_text(json.dumps(scenario))
     assert main(["compare", "s.yaml", "--seeds", "2", "--parallel", "1"]) == 0
-    assert ("offset_s" in capsys.readouterr().out) == (offset == 0)
+    printed = capsys.readouterr().out
+    assert ("offset_s" in printed, "whole stretch" in printed) == (offset == 0, end == 30)
 
 
 @pytest.mark.slow

@@ -126,6 +126,8 @@ def _same_days(results: Results, label: str, metric: str) -> Iterator[str]:
             "all seeds replay the same days of the trace, so the intervals leave out how much other days differ; "
             "`offset_s: random` varies them"
         )
+    elif all(run.get_summary_section("trace").get("is_covered") for run in runs):
+        yield "each run covers the whole stretch of the log, so the intervals hold only for that stretch"
 
 
 def _limits_of_tuning(results: Results, label: str, metric: str) -> Iterator[str]:

@@ -1,9 +1,10 @@
-"""Warn if a trace keeps many clients from ever training."""
+"""Warn if a trace keeps many clients from ever training, and record whether a run covers all of it."""
 
 from __future__ import annotations
 
 import logging
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 
@@ -23,15 +24,27 @@ class WarnOfUnusedClients(RoundFeature):
         self.loop = loop
         self._traces = list(find_traces(loop.experiment.process))
         self._server = loop.experiment.scenario.buffered_server
+        self._has_looked = False
 
     def after_step(self, record: RoundRecord) -> None:
-        if self._traces and self._server is None:
+        if self._traces and self._server is None and not self._has_looked:
             self._warn(self.loop.experiment.scenario.rounds, record.number)
-            self._traces = []
+            self._has_looked = True
 
     def finish(self) -> None:
         if self._traces and self._server is not None and self._server.simulates_update_arrival_times:
-            self._warn(int(self.loop.progress.totals.virtual_s // self._server.round_s) + 1, 1)
+            self._warn(self._count_rounds(), 1)
+
+    def summarize(self) -> dict[str, Any]:
+        traces = [one.trace for one in self._traces]
+        if any(self._count_rounds() * trace.round_s >= trace.lengths_s.max() for trace in traces):
+            return {"trace": {"is_covered": True}}
+        return {}
+
+    def _count_rounds(self) -> int:
+        if self._server is None:
+            return int(self.loop.progress.round)
+        return int(self.loop.progress.totals.virtual_s // self._server.round_s) + 1
 
     def _warn(self, last_round: int, round: int) -> None:
         population = self.loop.experiment.population
@@ -43,13 +56,16 @@ class WarnOfUnusedClients(RoundFeature):
         is_unused = is_unused[population.training_clients]
         # A run without any participant has its own warning.
         if len(is_unused) < 5 * is_unused.sum() and not is_unused.all():
+            has_dropouts = any(one.trace.dropouts for one in self._traces)
+            is_listed = all(len(one.trace.clients) == len(one.ids) for one in self._traces)
             log.warning(
-                "participation: warning: %d of %d clients never train, because the trace has them online for none of "
-                "the %d rounds; choose a busier stretch with `between`, cover more of the log with `rounds` or "
-                "`round_s`, or set `assign: random` if it does not list them; `fedsim participation` shows the log",
+                "participation: warning: %d of %d clients never train, because in all %d rounds of the trace they are "
+                "%s; %s; `fedsim participation` shows the log",
                 is_unused.sum(),
                 len(is_unused),
                 last_round,
+                "offline or drop out" if has_dropouts else "offline",
+                "use a busier part of the log, or more rounds" if is_listed else "`assign: random` gives all a device",
             )
 
     def _estimate_needed_seconds(self, one: PlacedTrace, round: int) -> float | Vector:

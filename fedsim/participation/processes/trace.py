@@ -214,10 +214,11 @@ def _choose_stretch(trace: Trace, log: DeviceLog) -> tuple[float, float]:
     elif trace.between is not None:
         begin_s, end_s = map(log.clock.read_bound, trace.between)
         span = f"the log spans {log.clock.describe(log.first_s)} to {log.clock.describe(log.last_s)}"
+        span += " (UTC, if its times have offsets)" if log.clock.has_dates else ""
         inside_s = min(end_s, log.last_s) - max(begin_s, log.first_s)
         if inside_s <= 0:
             raise ScenarioError(f"participation.between: holds no part of the log; give [FROM, TO]; {span}")
-        if inside_s < 0.9 * (end_s - begin_s):
+        if inside_s < 0.99 * (end_s - begin_s):
             warn_about_reading(log.path, f"{span}, and says nothing about the rest of `between`")
     if trace.cycle and log.periods_s is None and end_s - begin_s > (trace.length_s or np.inf):
         text = f"must not exceed length_s ({trace.length_s:g}), got {end_s - begin_s:g}; `between` keeps a part"
@@ -234,6 +235,9 @@ def _choose_start(trace: Trace, log: DeviceLog, world: EnvironmentInfo, begin_s:
         return begin_s + create_generator(world.seed, "participation.trace.offset").random() * length_s
     if log.clock.is_plain or log.periods_s is not None:
         return trace.offset_s
+    if log.clock.has_plain_header and log.clock.origin and not (trace.between or trace.time_unit):
+        doubt = f"with these keys, offset_s counts from the first row at {log.clock.origin:.15g} s, and not from 0"
+        warn_about_reading(log.path, f"{doubt}; set `time_unit: s` to confirm, or `between: [0, END]`")
     if trace.offset_s >= length_s:
         doubt = f"offset_s ({trace.offset_s:.15g}) lies beyond the {length_s:.15g} s of the trace"
         warn_about_reading(log.path, f"{doubt}; it counts from the start of the log, or of `between`")

@@ -14,11 +14,13 @@ from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.input_files import InputFile, hash_input_file
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids, Vector
-from fedsim.participation.traces.options import LogFormat
+from fedsim.participation.traces.options import DAY_S, LogFormat
 from fedsim.participation.traces.rows import LogClock, LogRows, read_rows
 from fedsim.participation.traces.sessions import Sessions, pair_changes
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.skipped_rows import warn_about_reading
+
+_MAX_USUAL_SPAN_S = 10 * 365 * DAY_S
 
 
 @dataclass(frozen=True, eq=False)
@@ -65,6 +67,13 @@ def _read_log(path: Path, format: LogFormat, content: str, behaviors: Behaviors)
     latest = start if end is None else np.fmax(start, end)
     last_row = int(latest.argmax())
     observed_s = last_s = float(latest[last_row])
+    if rows.clock.has_dates and last_s > _MAX_USUAL_SPAN_S:
+        first = f"{rows.clock.describe(0)} (line {rows.lines[start.argmin()]})"
+        last = f"{rows.clock.describe(last_s)} (line {rows.lines[last_row]})"
+        rows.doubts.append(f"the log spans {first} to {last}; if one is a placeholder, exclude it with `between`")
+    if end is not None and format.starts_online and not is_online.any():
+        remedy = "write an outage as two changes of state"
+        rows.doubts.append(f"no session is online, so a device never returns after its first outage; {remedy}")
     if end is not None:
         rows.doubts.extend(_close_sessions(rows, end, last_s))
     else:

@@ -29,7 +29,7 @@ class LogColumns:
     time: Column | None = None
     """The time of a change, a sample or a heartbeat."""
     state: Column | None = None
-    """The column that says whether the device is online. With `""`, a column of a plain name is ignored."""
+    """The column that says whether the device is online. With `""`, a column of a usual name is ignored."""
 
 
 @dataclass(frozen=True, kw_only=True)

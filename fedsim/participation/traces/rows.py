@@ -41,6 +41,7 @@ class LogClock:
     unit_s: float = 1.0
     has_dates: bool = False
     is_plain: bool = False
+    has_plain_header: bool = False
 
     def to_seconds(self, times: Vector) -> Vector:
         # In binary, 1.1 hours are not 3,960 seconds.
@@ -208,7 +209,9 @@ class _Reader:
             return LogClock(first, has_dates=True)
         if unit is None and first > _MAX_UNIX_S:
             self.doubts.append(f"times such as {first:.0f} are read as seconds; set `time_unit: ms`, or `s` to confirm")
-        return LogClock(is_plain=True) if self.is_plain else LogClock(first, UNIT_S[unit or "s"])
+        if self.is_plain:
+            return LogClock(is_plain=True)
+        return LogClock(first, UNIT_S[unit or "s"], has_plain_header=is_plain_header(self.cells.names))
 
     def _reject(self, is_wrong: Mask, role: str, explain: Callable[[str], str]) -> None:
         index = self.roles[role]

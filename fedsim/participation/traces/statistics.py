@@ -54,6 +54,7 @@ def summarize_log(trace: AvailabilityTraceProcess, rounds: int) -> LogSummary:
         "copies": int(np.count_nonzero(trace.shifts_s)),
         "span": [log.clock.describe(time) for time in (log.first_s, log.last_s)],
         "span_s": log.last_s - log.first_s,
+        "kept": [log.clock.describe(time) for time in (trace.begin_s, trace.until_s)],
         "used": [[log.clock.describe(time) for time in stretch] for stretch in used_s],
         "used_s": sum(last - first for first, last in used_s),
         "passes": rounds * trace.round_s / float(trace.lengths_s.max()) if trace.cycle else None,
@@ -74,8 +75,12 @@ def tabulate_log(numbers: dict[str, Any]) -> list[tuple[str, str]]:
     copies = f"; {numbers['copies']:,} clients have shifted copies" if numbers["copies"] else ""
     rows = [
         ("span", f"{' to '.join(numbers['span'])} ({format_duration(numbers['span_s'])})"),
+        (
+            "devices online",
+            f"{numbers['devices_online']:,.1f} of {numbers['devices']:,} on average in that span{copies}",
+        ),
         ("part used", f"{used} ({format_duration(numbers['used_s'])}{repeats})"),
-        ("devices online", f"{numbers['devices_online']:,.1f} of {numbers['devices']:,} on average{copies}"),
+        ("stretch kept", f"{' to '.join(numbers['kept'])}, in which:"),
     ]
     for title, key in ("clients' time online", "availability"), ("sessions", "session_s"), ("absences", "absence_s"):
         write = _format_share if key == "availability" else format_duration
