@@ -80,9 +80,9 @@ class RunOutputs:
             describe_population(experiment, folder.path)
         self.warm_start = check_warm_start(experiment, is_remote=self._destination is not None)
         seen = list_seen_examples(experiment.data, self.warm_start.seen if self.warm_start else None)
-        # An extension that fails gets its earlier summary back, whose checksums must still hold.
+        self._preprocessing = build_record(experiment), seen
         if self.backup is None:
-            write_preprocessing(folder.path, build_record(experiment), seen)
+            write_preprocessing(folder.path, *self._preprocessing)
         self._started = build_run_started_event(experiment, self._run, self._hash, self.home, self.store, text)
         self.recorder.emit(self._started)
         if inherited is not None:
@@ -122,6 +122,9 @@ class RunOutputs:
                 summary = backup.restore(path)
                 is_restored = True
             elif holds_lock:
+                # An older folder gains its record only now, since a restored summary's checksums must still hold.
+                if backup is not None:
+                    write_preprocessing(path, *self._preprocessing)
                 write_models()
                 resent = self._resend_lost_rounds(notice)
                 is_indexed = resent == 0

@@ -53,8 +53,7 @@ class TrainedModel:
         with loading_saved_scenario(first_format=metadata.first_format):
             if "model" in record:
                 return cls(folder, metadata, load_model_config(folder, metadata, objects, loaded), record)
-            known = [("model.name", loaded.plugin_ref.target)] if loaded is not None else []
-            with use_python_objects_as_plugins([*objects.items(), *known]):
+            with use_python_objects_as_plugins([*objects.items()]):
                 run = read_previous_run(folder)
                 reject_changed_overrides_on_resume(folder, run.scenario, [*objects.items()])
             scenario = replace(
