@@ -68,6 +68,7 @@ nav:
       - Migrate to fedsim: how-to/migrate.md
   - Results:
       - Per-client evaluation: how-to/per-client-evaluation.md
+      - how-to/predict.md
       - how-to/branch-a-run.md
       - Tables and figures for a paper: how-to/tables-and-figures.md
       - A service for a lab: how-to/lab-service.md

@@ -1,6 +1,9 @@
 """`predict` and `load_model`: their inputs, their errors, and what they need from a run's folder."""
 
 import json
+import re
+import shutil
+from io import StringIO
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +15,7 @@ from pandas.testing import assert_frame_equal
 import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
+from tests.docs.test_pages import ROOT, read_code_blocks
 from tests.research.conftest import snapshot
 from tests.research.test_predict_scores import PLAIN, make_log
 
@@ -166,3 +170,16 @@ def test_a_changed_model_comes_from_its_copy_and_leaves_pytorch_alone(train, cap
     Path("runs/0/params.npz").unlink()
     with pytest.raises(ScenarioError, match=r"model\.init"):
         partial.load_model()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("guide", ["your-own-data", pytest.param("time-series", marks=pytest.mark.full)])
+def test_the_guides_end_with_a_prediction(guide, train):
+    page = ROOT / f"docs/how-to/{guide}.md"
+    shutil.copytree(ROOT / "scenarios/sensors", ".", dirs_exist_ok=True)
+    for name, text in re.findall(r"Save this as `(\S+)`:\n\n```\w+\n(.*?)```", page.read_text(), re.DOTALL):
+        Path(name).write_text(text)
+    for command in read_code_blocks(page, "sh")[-1].splitlines():
+        assert main(command.split()[1:]) == 0
+    shown = pd.read_csv(StringIO(read_code_blocks(page, "text")[-1]))
+    assert_frame_equal(pd.read_csv(command.split()[-1]).tail(2).reset_index(drop=True), shown, atol=0.01)
