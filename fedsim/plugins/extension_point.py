@@ -349,6 +349,8 @@ def build_plugin_config(
         cls: type = make_dataclass(
             name, config_fields, bases=(PluginConfig, base), frozen=True, kw_only=True, namespace=namespace
         )
+        # From Python 3.12 on, `make_dataclass` names its caller's module, which would make the plugin look built in.
+        cls.__module__ = base.__module__
         get_type_hints(cls, include_extras=True)
         for old in names:
             if _is_old_name(base, old):
