@@ -9,6 +9,8 @@ from typing import Any
 import numpy as np
 
 _RECONSTRUCT, _SCALAR = np.empty(0, np.uint8).__reduce__()[0], np.float64(0).__reduce__()[0]
+# Protocol 5, the default from Python 3.14 on, rebuilds arrays with another function.
+_FROM_BUFFER = np.zeros(1).__reduce_ex__(5)[0]
 
 
 def _encode_latin1(text: str, encoding: str) -> bytes:
@@ -26,6 +28,7 @@ _ALLOWED = {
     ("numpy", "dtype"): np.dtype,
     **{(f"numpy.{core}.multiarray", "_reconstruct"): _RECONSTRUCT for core in ("core", "_core")},
     **{(f"numpy.{core}.multiarray", "scalar"): _SCALAR for core in ("core", "_core")},
+    **{(f"numpy.{core}.numeric", "_frombuffer"): _FROM_BUFFER for core in ("core", "_core")},
     ("_codecs", "encode"): _encode_latin1,
 }
 
