@@ -163,6 +163,16 @@ def test_a_cluster_gives_the_same_scores(explain, cluster, tmp_path):
     assert remote.scores.equals(explain({}, overwrite=True).scores)
 
 
+@pytest.mark.slow
+def test_the_shuffles_of_a_stopped_run_are_as_long_and_another_metric_scores_them(explain):
+    changes = {"model": {"name": "point", "init": [9.0]}, "evaluate": {"every": 1}}
+    explanation = explain(changes | {"stop": {"metric": "distance", "target": 7}}, metric="distance")
+    runs = list_runs(explanation)
+    (rounds,) = {run.summary["rounds"] for run in runs}
+    assert rounds < TOY["rounds"]
+    assert explanation.scores["score"].tolist() == [run.final["distance"] for run in runs]
+
+
 def test_without_absence_nothing_is_trained_again(explain):
     explanation = explain({"participation": "full"})
     assert len(explanation.runs) == 1

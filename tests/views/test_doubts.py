@@ -174,6 +174,20 @@ def test_a_run_of_0_8_gets_the_mark_of_a_new_run(changes, subject, doubt, tmp_pa
     assert RecordedRun(row).doubts == {subject: written}
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
+def test_a_card_marks_a_record_that_has_no_mark(tmp_path):
+    card = {"title": "Records", "source": {"paper": "none"}, "hours": {"full": 1, "quick": 1}, "quick": {"rounds": 2}}
+    card |= {"seeds": 2, "columns": ["test_loss", VARIANCE]}
+    card["claims"] = [{"says": "The loss is finite", "metric": "test_loss", "of": "mifa", "below": 100}]
+    file, records = tmp_path / "card.yaml", tmp_path / "records.jsonl"
+    file.write_text(json.dumps(TOY | CHAIN | {"card": card, "compare": ["fedavg", "mifa"]}))
+    reproduce(str(file), out=tmp_path / "trained", parallel=1, record=records)
+    records.write_text(records.read_text().replace('"unreliable"', '"ignored"'))
+    (table,) = reproduce(str(file), out=tmp_path / "quoted", parallel=1, record=records).summary_tables
+    assert ["(unreliable)" in str(row) for row in table.rows] == [False, True]
+
+
 def test_a_marked_metric_can_be_a_target(tmp_path):
     run = fedsim.run(TOY | DOUBTFUL, out=tmp_path / "run")
     assert fedsim.table([run.folder], target=f"{BIAS}=0.3")["rounds_to_target", "mean"].item() == 1
