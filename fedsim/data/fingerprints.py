@@ -36,6 +36,10 @@ class Fingerprints:
     validation: Hashes | None = None
     training: Hashes | None = None
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Hosts get None, because only the process that loads the data compares them.
+        return type(None), ()
+
 
 def fingerprint_arrays(x: npt.NDArray[Any], x_test: npt.NDArray[Any]) -> Fingerprints | None:
     """Return the fingerprints of the inputs, or None if these are not in memory or may be mere row numbers."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import shutil
@@ -11,6 +12,7 @@ import sys
 from pathlib import Path
 from urllib.request import urlopen
 
+import numpy as np
 import pytest
 
 from fedsim.cli import COMMANDS, main
@@ -59,6 +61,9 @@ def test_the_examples_of_every_help_run_one_after_the_other(
         assert lines, f"fedsim {command} --help shows no example"
         for program, *words in lines:
             assert (program, words[0]) == ("fedsim", command)
+            if command == "predict":
+                shape = json.loads(Path(words[1], "preprocessing.json").read_text())["model"]["input_shape"]
+                np.save(words[2], np.zeros((2, *shape)))
             if command == "sync":
                 with Store(tmp_path / "lab.db") as store, listening(store) as address:
                     assert main([*words[:-1], address]) == 0

@@ -178,6 +178,7 @@ def test_transformers_alone_loads_the_merged_model(models, rows, kind, columns, 
     assert "label" not in columns or model.config.id2label == {0: "1", 1: "3", 2: "5"}
     assert not (run.folder / "adapter").exists()
     assert "merged/model.safetensors" in run.summary["files"]
+    assert not fedsim.open_run(run.folder).load_model().training
 
 
 def test_a_base_from_another_file_is_written_merged(models, rows):
@@ -410,6 +411,8 @@ def test_a_custom_module_with_lora_is_written_too(rows, method):
         load_model(model, small.folder / "merged/model.safetensors")
     loss = torch.nn.functional.cross_entropy(model(x), (x[:, 0] > 0).long())
     assert small.final["test_loss"] == pytest.approx(loss.item(), rel=1e-5)
+    for folder in ("whole", "small"):
+        torch.testing.assert_close(fedsim.open_run(folder).load_model()(x), model(x))
 
 
 def test_a_module_with_a_parameter_save_still_receives_it(rows):

@@ -26,7 +26,7 @@ def predict(
 
     Examples
     --------
-    fedsim predict runs/patients new.csv --out predictions.csv
+    fedsim predict runs/short new.npy --out predictions.csv
     """
     from fedsim.analysis.render.text import render_csv
     from fedsim.engine.run.run import open_run
