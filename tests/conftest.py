@@ -17,13 +17,13 @@ from hypothesis import HealthCheck, settings
 
 from fedsim.backends.ray.session import LOCAL_ENVIRONMENT
 from fedsim.system.garbage_collection import raise_gc_threshold
-from tests import declared
+from tests import collecting, declared
 from tests.brief import Brief
 from tests.costs import Costs
 from tests.fork_servers import get_shared_server
 from tests.scheduling import Scheduling
 
-# Collection imports the whole project. Cache its bytecode even under PYTHONDONTWRITEBYTECODE, because hundreds of
+# Collection imports most of the project. Cache its bytecode even under PYTHONDONTWRITEBYTECODE, because hundreds of
 # subprocesses would otherwise compile it again.
 sys.dont_write_bytecode = False
 raise_gc_threshold()
@@ -55,6 +55,7 @@ clean_up_session(folder)
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(collecting)
     pluginmanager.register(declared)
     parser.addoption("--brief", action="store_true", help="print one line of progress, and no table of costs")
     parser.addoption("--costs", metavar="FILE", help="append each test's CPU time, wall time and name to FILE")
