@@ -272,7 +272,7 @@ def is_node_command(content: RecordDict) -> bool:
 
 def decode_node_command(content: RecordDict) -> tuple[str, dict[str, Any], dict[str, npt.NDArray[Any]]]:
     """Return the name, JSON values and arrays of a command or its reply."""
-    config = content.config_records[ACTION_RECORD]
+    config = content[ACTION_RECORD]
     arrays = {}
     for key, value in config.items():
         dtype, bar, name = key.rpartition("|")

@@ -171,10 +171,10 @@ class LaneExchange:
 
 
 def _trains_clients_separately(trainer: Trainer) -> bool:
-    """Return whether a client's result is the same without the other clients of its lane."""
+    """Return whether a client's result is the same, and about as fast, without the other clients of its lane."""
     # A custom personalization method sees all rows of a lane.
     is_custom = isinstance(trainer, PersonalTrainer) and isinstance(trainer.method, PluginConfig)
-    return trainer.kernel_choice.lane_size == 1 and not is_custom
+    return not trainer.kernel_choice.prefers_groups and not is_custom
 
 
 def train_piece(host: Host, order: PieceOrder | None) -> LaneResult | None:

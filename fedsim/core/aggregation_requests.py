@@ -662,10 +662,12 @@ class SquaredNorms(_AggregationRequest):
         if self.stale is not None and DELTA in terms.memories:
             known, stored = terms.memories[DELTA]
             if len(known):
-                stale = self.stale[places[known]]
+                # After the first rounds, all clients have a stored update, and a slice needs no copies.
+                rows = slice(None) if len(known) == len(deltas) else known
+                stale = self.stale[places[rows]]
                 both = terms.multiply_and_square or (lambda new, old: (multiply(new, old), multiply(old, old)))
-                products, stored_squares = both(deltas if len(known) == len(deltas) else deltas[known], stored)
-                squares[known] += stale * (2 * fresh[known] * products + stale * stored_squares)
+                products, stored_squares = both(deltas[rows], stored)
+                squares[rows] += stale * (2 * fresh[rows] * products + stale * stored_squares)
         # One client at a time, so that the rounding does not depend on the size of the batches.
         *_, result = accumulate(squares.tolist(), initial=0.0 if total is None else float(total[0]))
         return np.array([result])
