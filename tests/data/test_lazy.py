@@ -197,8 +197,11 @@ def test_random_transforms_are_keyed_by_seed_round_client_step_and_example() -> 
     np.testing.assert_array_equal(data.test.x[:][1], data.test.x[1])
 
 
-def test_batches_are_prefetched_in_another_thread() -> None:
-    trained(section(Pictures(60, noisy=True)), rounds=1)
+@pytest.mark.parametrize(
+    "keys", [{"client": BASE["client"] | {"kernel": "torch"}}, {"model": {"name": "mlp", "hidden": [600]}}]
+)
+def test_batches_are_prefetched_in_another_thread(keys: dict[str, Any]) -> None:
+    trained(section(Pictures(60, noisy=True)), rounds=1, **keys)
     assert any(thread.startswith("fedsim-prefetch") for _, thread in READS)
 
 

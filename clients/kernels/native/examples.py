@@ -33,7 +33,7 @@ class Examples:
     moves: Integers | None = None
     fills: Floats | None = None
     whole: Examples | None = None
-    """All rows of the same dataset, whose checks and addresses serve for every selection."""
+    """All rows of the same dataset, whose addresses serve for every selection."""
 
     def __len__(self) -> int:
         return len(self.x if self.rows is None else self.rows)
