@@ -75,7 +75,7 @@ class Reporter:
         }
         if not deployment.rounds:
             check_service_token(scenario.metrics.service, scenario.metrics.token_env)
-        hide_log(path, scenario.metrics)
+        hide_log(path, scenario.metrics.sinks)
         sinks = [*scenario.metrics.open(path), DatabaseSink(self._description["store"], path / SPOOL_FILE)]
         spread = "consensus_distance" if isinstance(scenario.strategy, PeerRule) else "update_variance"
         self._csv = deployment.folder.open_rounds((*COLUMNS, spread))

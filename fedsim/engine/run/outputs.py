@@ -61,7 +61,7 @@ class RunOutputs:
             folder.path, scenario.metrics.store, destination and destination.absolute().parent
         )
         database = (DatabaseSink if destination is None else LocalBufferFileSink)(self.store, folder.path / SPOOL_FILE)
-        hide_log(folder.path, scenario.metrics)
+        hide_log(folder.path, scenario.metrics.sinks)
         self.recorder = RunEventRecorder([database, *sinks, *scenario.metrics.open(folder.path)], EventLog(folder.path))
         self.backup: RunResultsBackup | None = None
         self.warm_start: WarmStart | None = None

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
+
+import numpy.typing as npt
 
 from fedsim.clients import reproducible_numerics
 from fedsim.clients.kernels.native.library import describe_vectors
 from fedsim.core.config.input_files import HashedInputFile
+from fedsim.core.contracts import Parameters
 from fedsim.data.reading.table_encoding import EncodedTable
+from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.sampling_variance import summarize_sampling_variance
+from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.plugin_metrics import REPLACED
 from fedsim.engine.run.data_hash import DATA_HASH_KEY, has_unhashed_data, hash_data
 from fedsim.engine.run.doubts import summarize_bias
+from fedsim.engine.run.outputs import RunOutputs
 from fedsim.engine.run.run_description import (
     find_software_versions,
     summarize_timing,
@@ -24,17 +30,35 @@ from fedsim.metrics.registry import list_custom_directions
 from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.summary import peak_rss_bytes
 from fedsim.run_folder.state import FINISHED_STATUSES
+from fedsim.run_folder.writer import RunFolder
+from fedsim.scenario import Scenario
 from fedsim.scenario.paper_names import find_method_parts
 from fedsim.scenario.plugins import (
     list_plugins_without_source_file,
 )
 from fedsim.scenario.sections import requires_deterministic_gpu_kernels
 
-if TYPE_CHECKING:
-    from fedsim.engine.run.session import RunSession
+
+class SessionState(Protocol):
+    """What the summary reads of a `RunSession`."""
+
+    experiment: Experiment
+    scenario: Scenario
+    scenario_hash: str
+    run_id: str
+    is_new: bool
+    folder: RunFolder
+    outputs: RunOutputs
+    loop: AnyRoundLoop | None
+    results: tuple[dict[str, npt.NDArray[Any]], Parameters] | None
+    device: str
+    engine_description: dict[str, Any]
+    empty_run_warning: str | None
+    startup_s: float
+    peak_memory_bytes: int
 
 
-def build_summary(session: RunSession, status: str, error: str | None) -> dict[str, Any]:
+def build_summary(session: SessionState, status: str, error: str | None) -> dict[str, Any]:
     """Return the content of a run's summary.json, which holds the run's status and final metrics.
 
     If the run failed, `error` is the error message.
@@ -67,7 +91,7 @@ def build_summary(session: RunSession, status: str, error: str | None) -> dict[s
         "seed": scenario.seed,
         "clients": experiment.population.num_clients,
         "client_sizes": {"min": int(sizes.min()), "max": int(sizes.max())},
-        "rounds": session.completed_rounds,
+        "rounds": loop.last_round if loop else 0,
         "scenario_hash": session.scenario_hash,
         **({"frozen_sha256": frozen} if (frozen := experiment.trainer.frozen_sha256) else {}),
         "inputs": [_describe_input(file) for file in experiment.inputs],

@@ -14,7 +14,7 @@ import logging
 import os
 import re
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -23,10 +23,10 @@ from typing import Any
 import numpy.typing as npt
 
 from fedsim.core.run_files import EVENT_LOG, HIDDEN_EVENT_LOG
-from fedsim.metrics.config import MetricsConfig, SinkConfig
 from fedsim.metrics.event_json import array_from_bytes, array_to_bytes, event_from_dict, event_to_json
 from fedsim.metrics.events import Evaluated, Event, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.spool import trim_unfinished_line
+from fedsim.plugins.extension_point import PluginConfig
 from fedsim.system.files import reporting_disk_errors
 
 log = logging.getLogger(__name__)
@@ -48,9 +48,9 @@ def locate_file(folder: Path, name: str) -> Path:
     return folder / (HIDDEN_EVENT_LOG if is_hidden else name)
 
 
-def hide_log(folder: Path, metrics: MetricsConfig) -> None:
+def hide_log(folder: Path, sinks: Sequence[object]) -> None:
     """Free the log's usual name if the run has a custom sink. Call this before the sinks are opened."""
-    if any(isinstance(sink, SinkConfig) for sink in metrics.sinks):
+    if any(isinstance(sink, PluginConfig) for sink in sinks):
         with reporting_disk_errors(folder):
             try:
                 locate_file(folder, EVENT_LOG).rename(folder / HIDDEN_EVENT_LOG)

@@ -195,7 +195,7 @@ class ReturnedRun:
         self._lock.remove_summary()
         if run != self._read_stored_id():
             self._lock.clear()
-        hide_log(self._folder, self._scenario.metrics)
+        hide_log(self._folder, self._scenario.metrics.sinks)
         record_in_memory_plugins(run, self._scenario)
         self.job = replace(self.job, overwrite=False)
 
