@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../schema.json
 # The five main strategies on the log of a simulated fleet, which simulate_log.py wrote.
 name: fleet-log
 rounds: 200

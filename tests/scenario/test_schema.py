@@ -41,6 +41,7 @@ def test_shipped_scenarios_reference_and_satisfy_schema(path: Path) -> None:
 def test_shipped_scenarios_load_without_data_files(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedsim.scenario.checks.consistency.list_checks", lambda: CHECKS_WITHOUT_FILES)
     monkeypatch.setattr("fedsim.participation.processes.schedule.Schedule._read_schedule_file", lambda *_: (None, None))
+    monkeypatch.setattr("fedsim.participation.processes.trace.Trace.find_problems_in", lambda *_: ())
     assert load(path).rounds >= 1
 
 
