@@ -207,7 +207,8 @@ class Explanation:
             else:
                 undecided.append(method)
         if undecided:
-            yield f"{', '.join(undecided)}: the seeds do not decide which cost is larger."
+            separator = "; " if any("," in method for method in undecided) else ", "
+            yield f"{separator.join(undecided)}: the seeds do not decide which cost is larger."
 
     def _list_caveats(self, actual: Mapping[str, Comparison]) -> Iterator[str]:
         yield "A cost is positive if absence hurts."
@@ -247,9 +248,10 @@ def write_explanation_files(explanation: Explanation) -> None:
     """Write the scores, the table and the figure."""
     from fedsim.analysis.render.layout import save_figure
 
+    table = explanation._tabulate()
     tables = {
         "explanation.csv": render_csv(explanation.scores),
-        "explanation.md": render_markdown(explanation._tabulate()),
+        "explanation.md": render_markdown(replace(table, title=f"{table.title}.")),
     }
     write_files(explanation.folder, tables)
     write_files(explanation.folder, {"explanation.png": save_figure(explanation.plot(), "png", explanation.name)})

@@ -19,7 +19,7 @@ from fedsim.study.run_execution import PlannedRun
 from fedsim.study.runner import StudyRunner
 from fedsim.study.search.optimized_metric import check_metric_is_reported
 from fedsim.study.search.tuning_options import HyperparameterTuningOptions, read_tuning_request
-from fedsim.study.shuffled_runs import ActualRun, list_obstacles
+from fedsim.study.shuffled_runs import ActualRun, explain_lost_metric, list_obstacles
 from fedsim.system.files import reporting_disk_errors
 from fedsim.system.signals import get_stop_signals
 
@@ -70,7 +70,7 @@ def _check(scenario: Scenario, seeds: tuple[int, ...], metric: str | None, last:
     if text := "\n".join(dict.fromkeys(lines)):
         raise add_source_locations(scenario, ScenarioError(text))
     if metric is not None:
-        if problem := explain_unrankable_metric(metric):
+        if problem := explain_unrankable_metric(metric) or explain_lost_metric(metric):
             raise ScenarioError(f"--metric: {problem}")
         check_metric_is_reported("--metric", metric, runs)
 

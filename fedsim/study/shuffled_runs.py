@@ -13,6 +13,9 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Ids, Vector
 from fedsim.graphs.topology import EdgeList
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.metric import FACTS
+from fedsim.metrics.registry import get_metric_or_placeholder
 from fedsim.participation.held_out_clients import draw_held_out_clients
 from fedsim.participation.processes.schedule import CohortListReplayProcess
 from fedsim.participation.schedules.file import write_schedule
@@ -31,6 +34,7 @@ from fedsim.strategies.stock import StockFlowerStrategy, WrappedFlowerStrategy
 _SPENT_SECTIONS = ("devices", "faults", "stop", "probe")
 _SPENT_GROUP_KEYS = ("participation", "devices", "joins_at", "leaves_at")
 """These have had their effect on the actual run, and must not remove a client or a round again."""
+_SPENT_FACTS = ("clock", "dropouts", "selection", "probe", "deciles")
 
 
 def list_obstacles(scenario: Scenario) -> Iterator[tuple[str, str]]:
@@ -53,6 +57,17 @@ def list_obstacles(scenario: Scenario) -> Iterator[tuple[str, str]]:
                 yield f"{key}.interval", "clients would miss their turns a second time; use [1, 1]"
             case StockFlowerStrategy() | WrappedFlowerStrategy() if config.options.get("fraction_train", 1) != 1:
                 yield f"{key}.options", "`fraction_train` would sample them a second time; use `participation.select`"
+
+
+def explain_lost_metric(name: str) -> str | None:
+    """Return why a metric of the actual run cannot score its shuffles, or None if it can."""
+    remedy = "choose a score of the model, such as test_loss"
+    if name == SAMPLING_VARIANCE:
+        return f"{name} is unreliable on the shuffled schedules, which have no sampling design; {remedy}"
+    for fact in get_metric_or_placeholder(name).when:
+        if fact in _SPENT_FACTS:
+            return f"the shuffled runs do not all measure {name}, which needs {FACTS[fact]}; {remedy}"
+    return None
 
 
 @dataclass(frozen=True)

@@ -147,6 +147,8 @@ def test_the_command_writes_its_files_survives_divergence_and_reuses_runs(explai
     assert code == first.exit_code != 0
     printed = capsys.readouterr().out
     assert "8 runs, 6 of them finished before" in printed
+    assert "FedAvg, 5; wild, 5; " in printed
+    assert "intervals). " in (first.folder / "explanation.md").read_text()
     assert "wild, 5: a score is missing" in printed
     scores = pd.read_csv(first.folder / "explanation.csv")
     assert [*scores] == ["method", "seed", "schedule", "score"]
@@ -177,6 +179,24 @@ def test_without_absence_nothing_is_trained_again(explain):
     explanation = explain({"participation": "full"})
     assert len(explanation.runs) == 1
     assert explanation.table["timing"].item() == 0
+
+
+@pytest.mark.slow
+def test_every_schedule_is_scored_by_its_average_model(explain):
+    explanation = explain({"server": {"average_rounds": 3}}, metric="distance")
+    for run, score in zip(list_runs(explanation), explanation.scores["score"], strict=True):
+        x = average = 0.0
+        for round, row in enumerate(read_matrix(run), 1):
+            x -= 0.05 * row @ (x - np.ravel(TOY["data"]["centers"])) / max(row.sum(), 1)
+            average += max(1 / 3, 4 / (round + 3)) * (x - average)
+        assert score == pytest.approx(abs(average), rel=1e-5)
+
+
+@pytest.mark.parametrize("metric", ["sampling_variance", "probe_variance.this", "probe_variance", "virtual_s"])
+def test_a_metric_that_cannot_score_the_shuffles_is_refused(metric, explain, tmp_path):
+    with pytest.raises(ScenarioError, match=f"--metric: .*{metric}"):
+        explain({"probe": {"every": 4}, "devices": {}}, metric=metric)
+    assert not (tmp_path / "out").exists()
 
 
 REFUSED = {
