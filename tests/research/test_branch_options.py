@@ -107,3 +107,75 @@ def test_no_epsilon_falls(train):
         branch(parent, {"rounds": 5, "strategy.probabilities": "known"})
     child = branch(parent, {"rounds": 5, "strategy.server_lr": 0.5})
     assert (child.clients.dp_epsilon >= parent.clients.dp_epsilon).all()
+
+
+def list_nested_options():
+    """Yield a strategy, the key of one of its parts, and new values for that part's options."""
+    schedules = [
+        ({"kind": "cosine", "rounds": 8}, {"rounds": 9, "min": 0.3}),
+        ({"kind": "linear", "rounds": 8}, {"rounds": 9, "min": 0.3}),
+        ({"kind": "inverse_sqrt"}, {"offset": 2}),
+        ({"kind": "power"}, {"exponent": 0.3}),
+        ({"kind": "step", "every": 2}, {"every": 3, "factor": 0.3}),
+    ]
+    weights = [
+        ({"kind": "constant"}, {"value": 0.3}),
+        ({"kind": "hinge", "b": 0}, {"a": 2, "b": 1}),
+        ({"kind": "polynomial"}, {"exponent": 2}),
+    ]
+    graphs = [
+        ({"kind": "torus", "rows": 3}, {"rows": 4}),
+        ({"kind": "erdos_renyi", "probability": 0.6}, {"probability": 0.9}),
+        ({"kind": "watts_strogatz"}, {"neighbours": 4, "rewire": 0.9}),
+        ({"kind": "barabasi_albert"}, {"edges": 2}),
+        ({"kind": "stochastic_block", "between": 0.5, "inside": 0.9}, {"blocks": 3, "inside": 0.5, "between": 0.9}),
+        ({"kind": "edges", "pairs": [[0, k] for k in range(1, 12)]}, {"pairs": [[k, 11] for k in range(11)]}),
+        *(({"kind": kind}, {"degree": 6}) for kind in ("regular", "fresh_regular", "sampled")),
+    ]
+    messages = [
+        ({}, {"interval": [2, 3], "buffer": 3, "loss": 0.5, "delay.ticks": 1}),
+        ({"buffer": 2}, {"max_waiting": 2}),
+        ({"delay": {"kind": "uniform", "high": 2}}, {"delay.low": 2, "delay.high": 1}),
+    ]
+    rules = [
+        ({"name": "fedstale"} | ESTIMATED, {"beta": 0.1, "cutoff": 1, "server_lr": 0.3}),
+        ({"name": "fedau"}, {"cutoff": 1}),
+        ({"name": "fedprox"}, {"mu": 0.3}),
+        ({"name": "fedadam"}, {"beta1": 0.3}),
+        ({"name": "fedavg", "server_schedule": {"kind": "power"}}, {"server_schedule.exponent": 0.3}),
+        ({"name": "fedsteer"} | REQUIRED["fedsteer"], {"selection_rounds": 2, "core_size": 3}),
+    ]
+    parts = {
+        ("fedavg", "server_schedule"): schedules,
+        ("clustered", "step_schedule"): schedules,
+        **{(name, "staleness"): weights for name in ("fedasync", "fedbuff", "fedstale_async")},
+        ("fedstale_async", "memory_staleness"): weights,
+        ("gossip", "topology"): graphs,
+        ("gossip", "asynchronous"): messages,
+        ("clustered", "inner"): rules,
+        ("ifca", "inner"): rules,
+        ("geometric_median", "preaggregate"): [([{"kind": "bucketing"}], {"0.size": 3})],
+    }
+    for (name, part), cases in parts.items():
+        for number, (before, changes) in enumerate(cases):
+            strategy = {"name": name, part: before} | REQUIRED.get(name, {})
+            yield pytest.param(strategy, part, changes, id=f"{name}.{part}-{number}")
+
+
+@pytest.mark.slow
+@pytest.mark.full
+@pytest.mark.parametrize(("strategy", "part", "changes"), list(list_nested_options()))
+def test_each_nested_option_is_applied_or_refused(strategy, part, changes, train):
+    keys = {"rounds": 2, "strategy": strategy, "data.clients": 12}
+    keys["participation"] = {"kind": "bernoulli", "probabilities": 0.6}
+    if strategy["name"] in BUFFERED:
+        keys["server"] = {"kind": "buffered", "buffer": 1 if strategy["name"] == "fedasync" else 2}
+    parent = train(keys)
+    unchanged = outcome(branch(parent, {"rounds": 6}))
+    for option, value in changes.items():
+        try:
+            is_followed = outcome(branch(parent, {"rounds": 6, f"strategy.{part}.{option}": value})) != unchanged
+        except ScenarioError as error:
+            is_followed = f"strategy.{part}" in str(error) and "cannot change" in str(error)
+            print("REFUSED", str(error)[:200])
+        assert is_followed, option
