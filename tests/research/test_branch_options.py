@@ -100,6 +100,14 @@ def test_clusters_can_change_until_they_are_formed(train):
         branch(parent, {"rounds": 5, "strategy.after": 3})
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "key"), [("fedstale", "strategy.cutoff"), ("geometric_median", "strategy.f")])
+def test_an_option_that_no_run_would_use_only_warns(name, key, train, caplog):
+    child = branch(train({"rounds": 2, "strategy": {"name": name}}), {"rounds": 3, key: 1})
+    assert sum(key in message for message in caplog.messages) == 1
+    assert outcome(child) == outcome(train({"rounds": 3, "strategy": {"name": name}, key: 1}))
+
+
 def test_no_epsilon_falls(train):
     strategy = {"name": "fedavg", "normalise": "inverse_probability", "probabilities": LISTED}
     parent = train({"strategy": strategy, "privacy": {"kind": "central", "clip": 1.0, "noise": 1.0, "delta": 1e-5}})
@@ -140,10 +148,8 @@ def list_nested_options():
     rules = [
         ({"name": "fedstale"} | ESTIMATED, {"beta": 0.1, "cutoff": 1, "server_lr": 0.3}),
         ({"name": "fedau"}, {"cutoff": 1}),
-        ({"name": "fedprox"}, {"mu": 0.3}),
-        ({"name": "fedadam"}, {"beta1": 0.3}),
+        ({"name": "fedadam"}, {"server_optimizer.beta1": 0.3}),
         ({"name": "fedavg", "server_schedule": {"kind": "power"}}, {"server_schedule.exponent": 0.3}),
-        ({"name": "fedsteer"} | REQUIRED["fedsteer"], {"selection_rounds": 2, "core_size": 3}),
     ]
     parts = {
         ("fedavg", "server_schedule"): schedules,
@@ -177,5 +183,4 @@ def test_each_nested_option_is_applied_or_refused(strategy, part, changes, train
             is_followed = outcome(branch(parent, {"rounds": 6, f"strategy.{part}.{option}": value})) != unchanged
         except ScenarioError as error:
             is_followed = f"strategy.{part}" in str(error) and "cannot change" in str(error)
-            print("REFUSED", str(error)[:200])
         assert is_followed, option

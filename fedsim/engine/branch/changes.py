@@ -120,6 +120,11 @@ def _explain_refusal(change: Change, parent: Scenario, branch: Scenario) -> str 
     has_selector = get_adaptive_selector(parent.participation) is not None
     if key.startswith("participation.select") and has_selector and not change.is_numeric:
         return "the checkpoint holds the state of the parent's selector"
+    return None
+
+
+def explain_idle_change(branch: Scenario, key: str) -> str | None:
+    """Return why a key would have no effect in an ordinary run either, or None. The branch follows it as that would."""
     if key in ("strategy.f", "strategy.inner.f") and not getattr(branch.strategy.rule, "needs_f", True):
         return "it has no effect, because neither the rule nor a pre-aggregation uses it"
     return explain_idle_option(branch, key, (), Behaviors())

@@ -15,7 +15,7 @@ import numpy as np
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
-from fedsim.engine.branch.changes import Change, describe_history, list_changes
+from fedsim.engine.branch.changes import Change, describe_history, explain_idle_change, list_changes
 from fedsim.engine.branch.parent import Parent
 from fedsim.engine.branch.point import join_cohorts, join_rates
 from fedsim.engine.branch.state import carry_state_over, check_clients_can_follow
@@ -119,8 +119,13 @@ def _change_scenario(
     with loading_saved_scenario(first_format=past.first_format) if past.began_in_old_format else nullcontext():
         scenario = override(past.scenario, [*single_run, *overrides])
         changes = list_changes(past.scenario, scenario, parent.round)
+        warned = set()
         for warning in find_warnings(scenario, single_run=True):
             note(str(_locate(warning, parent)))
+            warned.add(warning.key)
+    for change in changes:
+        if change.key not in warned and (reason := explain_idle_change(scenario, change.key)):
+            note(f"{change.key}: warning: {reason}")
     # A branch rounds as its parent does.
     client = replace(scenario.client, rules=past.scenario.client.rules)
     return replace(scenario, client=client, branch=describe_history(past.scenario, parent.round, changes)), changes

@@ -1,4 +1,4 @@
-"""Find the options that tuning skips and a branch refuses, because no value of theirs changes the training."""
+"""Find the options that tuning skips and a branch warns about, because no value of theirs changes the training."""
 
 from __future__ import annotations
 
