@@ -74,6 +74,7 @@ class Partitioned:
     time_split : how further examples are held out, if not at random.
     given_arrays : how the user's own arrays were read.
     fingerprints : the hashes by which a later run recognizes these examples.
+    applied_encoding : the entries of preprocessing.json that a built-in table has already applied to `x` and `y`.
 
     Examples
     --------
@@ -106,6 +107,7 @@ class Partitioned:
     time_split: TimeSplit | None = field(default=None, kw_only=True)
     given_arrays: GivenArrays | None = field(default=None, kw_only=True, metadata={"unhashed": True})
     fingerprints: Fingerprints | None = field(default=None, kw_only=True, compare=False, metadata={"unhashed": True})
+    applied_encoding: dict[str, Any] | None = field(default=None, kw_only=True, metadata={"unhashed": True})
 
     @property
     def num_clients(self) -> int:

@@ -20,6 +20,7 @@ from fedsim.data.images.cifar import Cifar
 from fedsim.data.images.femnist import Femnist
 from fedsim.data.reading.shakespeare_roles import collect_speeches_by_role
 from fedsim.data.sources import get_catalog
+from fedsim.engine.trained.record import describe_data
 from fedsim.scenario import from_dict, hash_input_files, scenario_hash
 from tests.data.conftest import numbered
 
@@ -114,6 +115,7 @@ def test_keel_tables_keep_numbers_and_one_hot_encode_text(cache: Path) -> None:
     }
     assert {tuple(x) for x in words.x.tolist()} == {(1, 0, 1), (0, 1, 1)}
     assert (numbers.num_examples.sum(), len(numbers.test), numbers.num_classes) == (32, 8, 2)
+    assert describe_data(numbers)["classes"] == ["A", "B"]
 
 
 @pytest.mark.parametrize("name", ["shakespeare", "letter", "magic", "mushroom"])

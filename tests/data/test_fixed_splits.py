@@ -8,6 +8,7 @@ import pytest
 import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
+from fedsim.engine.trained.record import describe_data
 from fedsim.participation.schedules.file import read_schedule
 from fedsim.scenario import from_dict, override, scenario_hash
 from tests.data.stand_ins import write_cifar, write_heart_disease
@@ -114,3 +115,13 @@ def test_clients_weighted_by_examples_give_the_accuracy_on_the_whole_test_set(tm
     final = fedsim.run(scenario, out=tmp_path / "run").summary["final"]
     assert final["client_accuracy_mean"] == pytest.approx(final["test_accuracy"])
     assert final["client_accuracy_sd"] > 0
+
+
+def test_the_record_has_each_hospitals_scale(tmp_path, monkeypatch):
+    monkeypatch.setenv("FEDSIM_DATA", str(tmp_path))
+    write_heart_disease(tmp_path / "heart-disease")
+    data = build(tmp_path, dataset="heart-disease").load_data()
+    record = describe_data(data)
+    for rows, mean, std in zip(list_rows(data), record["mean"], record["std"], strict=True):
+        one_hot = (data.x[rows] * std + mean)[:, -5:]
+        assert {*one_hot.round(4).flat} == {0, 1}

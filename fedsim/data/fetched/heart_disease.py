@@ -45,12 +45,16 @@ class HeartDisease(DownloadedDataset):
         hospitals = [_read_hospital(path) for path in self.inputs(folder)["dataset"].values()]
         x, y, is_train = (np.concatenate(arrays) for arrays in zip(*hospitals, strict=True))
         owners = np.repeat(np.arange(self.clients), [len(labels) for _, labels, _ in hospitals])
+        mean = np.array([rows[train].mean(axis=0) for rows, _, train in hospitals])
+        std = np.array([rows[train].std(axis=0, ddof=1) + 1e-9 for rows, _, train in hospitals])
+        x = ((x - mean[owners]) / std[owners]).astype(np.float32)
         data = build_partitioned_dataset(x, y, owners[is_train], self.clients, 2, train=np.flatnonzero(is_train))
+        data = replace(data, applied_encoding={"mean": mean.tolist(), "std": std.tolist()})
         return replace(assign_test_examples(data, owners[~is_train]), names_of_clients=_HOSPITALS)
 
 
-def _read_hospital(path: Path) -> tuple[npt.NDArray[np.float32], Ints, npt.NDArray[np.bool_]]:
-    """Return the features, the labels and a mask of the training rows."""
+def _read_hospital(path: Path) -> tuple[npt.NDArray[np.float64], Ints, npt.NDArray[np.bool_]]:
+    """Return the unscaled features, the labels and a mask of the training rows."""
     from sklearn.model_selection import train_test_split
 
     try:
@@ -67,5 +71,4 @@ def _read_hospital(path: Path) -> tuple[npt.NDArray[np.float32], Ints, npt.NDArr
     x = np.hstack(
         [table[:, _NUMERIC_COLUMNS], table[:, [_CHEST_PAIN]] == [2, 3, 4], table[:, [_RESTING_ECG]] == [1, 2]]
     )
-    x = (x - x[train].mean(axis=0)) / (x[train].std(axis=0, ddof=1) + 1e-9)
-    return x.astype(np.float32), y, np.isin(np.arange(len(y)), train)
+    return x, y, np.isin(np.arange(len(y)), train)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, ClassVar
 
@@ -68,6 +68,8 @@ class DownloadedTable(DownloadedDataset):
         split_seed = seed if self.test_split_seed is None else self.test_split_seed
         train = hold_out_stratified_test_set(y, self.test_fraction, split_seed)
         partitioned = partition_examples(x, y, self.partition, self.clients, len(values), seed=seed, train=train)
+        # As `values`, the names would change the data's hash, and rule out a model with spare outputs.
+        partitioned = replace(partitioned, applied_encoding={"classes": values.tolist()})
         return normalize_data(hold_out_client_test_sets(partitioned, self.test_per_client, seed), self.normalise)
 
     def _find_file(self) -> Path:

@@ -51,6 +51,7 @@ def describe_data(data: ClientData) -> dict[str, Any]:
         arrays = {"classes": data.values, "mean": data.mean, "std": data.std}
         record |= {name: np.asarray(array).tolist() for name, array in arrays.items()}
         record |= {"divide_by": float(data.divisor), "clients": data.names_of_clients}
+        record |= data.applied_encoding or {}
         record["bytes"] = bool(data.x.dtype == np.uint8 or (isinstance(data, LazyData) and data.divisor == 255))
         columns = data.given_arrays.columns if data.given_arrays else ()
         if data.input_shape == (len(columns),):
