@@ -46,7 +46,7 @@ def test_the_command_keeps_names_as_text_and_overwrites_no_input(fit):
     expected = run.predict(pd.DataFrame({"heat": [1.234, -9, 9], "mode": [7.0, "on", "on"]}))
     assert "=high" in {*expected.prediction}
     assert_frame_equal(pd.read_csv("p.csv"), expected.replace("=high", "'=high"))
-    for out in ("new.csv", "log.csv", "runs/0/rounds.csv", "p.txt"):
+    for out in ("new.csv", "log.csv", "runs/0/rounds.csv", "p.txt", "absent/p.csv"):
         assert main([*command, out, "--set", "data.decimal=comma"]) == 2
 
 

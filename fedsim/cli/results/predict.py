@@ -38,6 +38,8 @@ def predict(
     kind = out.suffix.lower()
     if kind not in (".csv", ".parquet"):
         raise ScenarioError(f"--out {out}: must end in .csv or .parquet")
+    if out.is_dir() or not out.parent.is_dir():
+        raise ScenarioError(f"--out {out}: must be a file in a folder that exists")
     stored = open_run(run)
     inputs = [file, *(Path(entry["path"]) for entry in stored.summary.get("inputs", ()))]
     if is_run_output(out, stored.folder) or any(out.resolve().is_relative_to(path.resolve()) for path in inputs):
