@@ -39,7 +39,8 @@ def load(
     ----------
     store : the database's file or URL, a folder that contains `fedsim.db`, or the folder of a run or study. The
         URL of `fedsim serve` works too, with its token in FEDSIM_TOKEN.
-    runs : run ids, unique id prefixes, run names, or folders of runs or studies. The default is all runs.
+    runs : run ids, unique id prefixes, run names, or folders of runs or studies. The default is all runs,
+        except for the tuning trials of a study or of a service that is given by its URL.
     metrics : metric names. The default is all metrics.
 
     Returns
@@ -114,6 +115,11 @@ def open_runs(
     is_service = is_service_url(str(store))
     held = {argument: [] if is_service else selection.read_folder_rows(argument) for argument in arguments or ()}
     studies = [name for name, rows in held.items() if vanished and rows and not is_run_folder(resolve_path(name))]
+    place = resolve_path(str(store))
+    folder = place if store and os.path.isdir(place) else None
+    names = [argument for argument, rows in held.items() if not rows]
+    if names and folder and not _has_database(folder) and (present := selection.read_folder_rows(str(folder))):
+        held |= {name: selection.select_runs(present, [name]) for name in names}
     needs_database = not held or not all(held.values())
     with ExitStack() as stack:
         database = store if isinstance(store, Store) else None
@@ -124,6 +130,9 @@ def open_runs(
                 )
         if database is not None:
             recorded = database.runs() if held and needs_database else []
+            if names and folder:
+                ids = {row.run for row in recorded}
+                recorded += [row for row in selection.list_lost_runs(database, folder, recorded) if row.run not in ids]
             for argument, rows in held.items():
                 if argument in studies:
                     study = os.path.abspath(resolve_path(argument))
@@ -132,8 +141,7 @@ def open_runs(
                     rows += selection.refresh_rows(database, selection.select_runs(recorded, [argument]))
         found = [row for rows in held.values() for row in rows]
         if database is not None and arguments is None:
-            place = resolve_path(str(store))
-            found = selection.list_all_runs(database, place if os.path.isdir(place) else None)
+            found = selection.list_all_runs(database, folder)
         yield database, selection.count_each_once(database, found, [*held])
 
 
@@ -216,11 +224,14 @@ def choose_results_database(arguments: Sequence[str], store: str | None) -> str:
         return store
     for argument in arguments:
         # It may also be a run name that matches an unrelated folder.
-        if argument.strip() and os.path.isdir(resolve_path(argument)):
-            address = str(resolve_database_location(argument))
-            if "://" in address or os.path.isfile(address):
-                return address
+        if argument.strip() and os.path.isdir(resolve_path(argument)) and _has_database(argument):
+            return str(resolve_database_location(argument))
     return "fedsim.db" if count_runs("fedsim.db") and not count_runs(DEFAULT_DATABASE) else DEFAULT_DATABASE
+
+
+def _has_database(folder: str | Path) -> bool:
+    address = str(resolve_database_location(folder))
+    return "://" in address or os.path.isfile(address)
 
 
 def count_runs(file: str | Path) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -15,6 +16,8 @@ from fedsim.system.files import atomic_write
 
 if TYPE_CHECKING:
     from fedsim.models import Model
+
+log = logging.getLogger("fedsim")
 
 STUDY_METADATA_FILE = ".study.json"
 PLAN_FILE = ".plan.json"
@@ -56,13 +59,17 @@ def is_trial(run_folder: str) -> bool:
     return bool(study := get_tuned_folder(run_folder)) and is_study(study)
 
 
-def walk_runs(folder: str, depth: int | None = None, above: tuple[str, ...] = ()) -> Iterator[str]:
+def walk_runs(
+    folder: str, depth: int | None = None, above: tuple[str, ...] = (), *, warns: bool = False
+) -> Iterator[str]:
     """Yield the run folders in a tree without listing it first. Links are followed, unless they lead back up.
 
     A search of the whole tree raises ScenarioError for a folder that cannot be read. One with a `depth` skips it.
     """
     if is_run_folder(folder):
         yield folder
+    elif warns and not os.access(folder, os.R_OK | os.X_OK):
+        log.warning("%s: you have no permission to read this folder, so its runs may be left out", folder)
     elif len(above) != depth and (real := os.path.realpath(folder)) not in above:
         try:
             entries = os.scandir(folder)
@@ -73,13 +80,13 @@ def walk_runs(folder: str, depth: int | None = None, above: tuple[str, ...] = ()
         with entries:
             for entry in entries:
                 if not entry.name.startswith(".") and (entry.is_dir(follow_symlinks=False) or os.path.isdir(entry)):
-                    yield from walk_runs(entry.path, depth, (*above, real))
+                    yield from walk_runs(entry.path, depth, (*above, real), warns=warns)
 
 
 def list_runs(folder: str | Path, depth: int = 2) -> list[str]:
     """Return the absolute paths of a run, a study's runs, or those of several studies. Trials are left out."""
     top = os.path.abspath(folder)
-    found = walk_runs(top, depth) if os.path.isdir(top) else ()
+    found = walk_runs(top, depth, warns=True) if os.path.isdir(top) else ()
     return sorted(path for path in found if get_tuned_folder(path) != top or not is_study(top))
 
 

@@ -28,7 +28,7 @@ from fedsim.run_folder.discovery import (
     read_replaced_runs,
 )
 from fedsim.run_folder.formats.summary import CHECKSUM_KEY
-from fedsim.run_folder.state import MISSING, read_ending
+from fedsim.run_folder.state import MISSING, read_ending, read_run_id
 from fedsim.store import schema
 from fedsim.store.database import RunRow, Store
 from fedsim.store.plans import find_plan_hashes, read_plan_text
@@ -65,9 +65,17 @@ def list_all_runs(store: Store, folder: Path | None = None) -> list[RunRow]:
     rows, gone = _check_against_folders(store, store.runs())
     if folder is None:
         return [*rows, *gone]
+    rows += list_lost_runs(store, folder, rows)
+    # What a study has overwritten would be counted beside its replacement.
+    return rows + [row for row in gone if not (is_run_folder(row.folder) and is_study(os.path.dirname(row.folder)))]
+
+
+def list_lost_runs(store: Store, folder: Path, known: Sequence[RunRow]) -> list[RunRow]:
+    """Return the runs in a folder that belong in a database, but are not in the folders of its `known` runs."""
     with store.read_connection() as connection:
         deleted = {*connection.scalars(select(schema.deleted))} if schema.deleted.name in store.tables else set()
-    for path in sorted({*list_runs(folder)} - {row.folder for row in rows}):
+    rows: list[RunRow] = []
+    for path in sorted({*list_runs(folder)} - {row.folder for row in known}):
         with _warning_of_damage():
             row = read_row(path)
             own = locate_database_from_summary(Path(path), row.summary)
@@ -77,8 +85,7 @@ def list_all_runs(store: Store, folder: Path | None = None) -> list[RunRow]:
                 and own in (None, os.path.abspath(str(store.url.database)))
             ):
                 rows.append(row)
-    # What a study has overwritten would be counted beside its replacement.
-    return rows + [row for row in gone if not (is_run_folder(row.folder) and is_study(os.path.dirname(row.folder)))]
+    return rows
 
 
 def refresh_rows(store: Store, rows: Sequence[RunRow]) -> list[RunRow]:
@@ -90,21 +97,34 @@ def refresh_rows(store: Store, rows: Sequence[RunRow]) -> list[RunRow]:
 def _check_against_folders(store: Store, rows: Sequence[RunRow]) -> tuple[list[RunRow], list[RunRow]]:
     """Return the runs that have a folder, as it describes them, and the runs that have none."""
     found: dict[str, RunRow] = {}
+    home = find_database_folder(store)
     for row in (row for row in rows if row.folder and isinstance(row.summary, dict)):
         found[row.run] = row
         with _warning_of_damage():
-            if not is_up_to_date(row.folder, read_ending(row.folder), str(row.summary.get(CHECKSUM_KEY))):
+            if copy := _find_copy_beside_database(row, home):
+                found[row.run] = read_row(copy)
+            elif not is_up_to_date(row.folder, read_ending(row.folder), str(row.summary.get(CHECKSUM_KEY))):
                 if is_in_its_folder(row):
                     found[row.run] = read_row(row.folder)
                 else:
                     del found[row.run]
     if moved := [row for row in rows if row.folder and row.run not in found]:
         places = locate_runs((os.path.dirname(row.folder) for row in moved), 1)
-        places |= locate_runs([find_database_folder(store)], 2)
+        places |= locate_runs([home], 2)
         for run in places.keys() & {row.run for row in moved}:
             with _warning_of_damage():
                 found[run] = max(map(read_row, places[run]), key=_count_rounds)
     return [*found.values()], [row for row in rows if row.run not in found]
+
+
+def _find_copy_beside_database(row: RunRow, home: str) -> str | None:
+    """Return a run's folder if it was copied to `home` along with its database, which still names the original."""
+    if not home or row.folder.startswith(home + os.sep):
+        return None
+    parts = row.folder.split(os.sep)
+    paths = (os.path.abspath(os.path.join(home, *parts[-depth:])) for depth in (1, 2, 3))
+    others = (path for path in paths if path != row.folder and os.path.isdir(path))
+    return next((path for path in others if read_run_id(Path(path)) == row.run), None)
 
 
 @contextmanager

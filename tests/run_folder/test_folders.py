@@ -12,6 +12,8 @@ from fedsim.core import ScenarioError
 from fedsim.core.file_formats import NewerFormatError
 from fedsim.engine.run.run import resume
 from fedsim.run_folder.checksums import find_damaged_files
+from fedsim.run_folder.discovery import list_runs
+from fedsim.run_folder.formats.models import read_client_model
 from fedsim.store.database import Store
 from tests.metrics.test_run_record import SCENARIO, read_content
 from tests.run_folder.conftest import Kill
@@ -58,6 +60,46 @@ def test_a_read_only_copy_opens_in_every_reader_and_stays_as_it_is(has_database,
     assert {*Path("laptop").rglob("*")} == {*paths[1:]}
     for path in paths:
         path.chmod(0o755)
+
+
+def test_a_copy_with_its_database_keeps_its_rounds_when_the_original_goes_on():
+    run = train()
+    before = fedsim.load("runs")
+    shutil.copytree("runs", "backup")
+    fedsim.resume("runs/a", rounds=run.summary["rounds"] + 2)
+    assert len(fedsim.load("runs")) > len(before)
+    assert fedsim.load("backup").equals(before)
+    assert fedsim.load("backup/fedsim.db", runs=[run.summary["name"]]).equals(before)
+
+
+def test_a_name_selects_runs_that_the_database_has_lost():
+    first = train(name="mine").rounds
+    for path in Path("runs").glob("fedsim.db*"):
+        path.unlink()
+    assert fedsim.load("runs", runs=["mine"]).equals(first)
+    train("runs/b", name="mine", seed=5)
+    assert fedsim.load("runs", runs=["mine"])["run"].nunique() == 2
+
+
+def test_a_run_that_is_deleted_after_its_folder_was_renamed_stays_deleted(command):
+    train(name="mine")
+    Path("runs/a").rename("runs/b")
+    command("delete", "mine", "--yes")
+    assert fedsim.load("runs").empty
+
+
+def test_a_folder_that_may_not_be_read_is_named(monkeypatch, caplog):
+    Path("runs/study/private").mkdir(parents=True)
+    # Permissions do not bind root.
+    monkeypatch.setattr(os, "access", lambda path, mode: not str(path).endswith("private"))
+    assert list_runs("runs") == []
+    assert "study/private" in caplog.text
+
+
+def test_a_damaged_model_is_named_when_a_client_model_is_read():
+    Path("params.npz").write_text("damaged")
+    with pytest.raises(ScenarioError, match=r"params\.npz"):
+        read_client_model(Path(), 0, 1, personalized=False)
 
 
 def test_a_killed_extension_is_unfinished():

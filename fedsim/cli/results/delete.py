@@ -53,7 +53,7 @@ def delete(
                 stack.callback(locked[-1].release)
             if ids:
                 delete_run_rows(database, ids)
-            remember_deletion(database, () if folders else ids.intersection(paths.values()))
+            remember_deletion(database, {row.run for row in rows if row.folder} - {*removed.values()})
             for folder in locked if folders else ():
                 folder.clear()
         for path in removed:

@@ -69,16 +69,15 @@ def read_client_model(
     """
     if not 0 <= index(client) < num_clients:
         raise ScenarioError(f"client: must be between 0 and {num_clients - 1}, got {client}")
-    for name in (PARAMS_FILE, CLIENT_MODELS_FILE) if personalized else (PARAMS_FILE,):
-        if not (folder / name).is_file():
-            raise ScenarioError(f"{folder / name}: is missing; finish the run with `fedsim resume {folder}`")
-    with np.load(folder / PARAMS_FILE, allow_pickle=False) as saved:
-        clustered = "cluster" in saved and any(name.startswith("cluster.0.") for name in saved)
-        number = int(saved["cluster"][client]) if clustered else 0
-        prefix = f"cluster.{number}." if clustered else ""
-        model = {name.removeprefix(prefix): saved[name] for name in saved if name.startswith(prefix)}
+    saved = read_params(folder)
+    clustered = "cluster" in saved and any(name.startswith("cluster.0.") for name in saved)
+    number = int(saved["cluster"][client]) if clustered else 0
+    prefix = f"cluster.{number}." if clustered else ""
+    model = {name.removeprefix(prefix): saved[name] for name in saved if name.startswith(prefix)}
     if not personalized:
         return model
+    if not has_client_models(folder):
+        raise ScenarioError(f"{folder / CLIENT_MODELS_FILE}: is missing; finish the run with `fedsim resume {folder}`")
     records = np.load(folder / CLIENT_MODELS_FILE, mmap_mode="r", allow_pickle=False, max_header_size=_MAX_HEADER)
     ids = np.array(records[CLIENT_ID_FIELD])
     row = np.flatnonzero(ids == (client if client in ids else -1 - number))[0]
@@ -98,7 +97,7 @@ def read_params(folder: Path) -> dict[str, npt.NDArray[Any]]:
             return dict(arrays)
     except FileNotFoundError:
         raise ScenarioError(f"{path}: is missing; finish the run with `fedsim resume {folder}`") from None
-    except (OSError, ValueError, EOFError, BadZipFile) as error:
+    except NPZ_ERRORS as error:
         raise ScenarioError(f"{path}: is damaged; restore it, or run the scenario again") from error
 
 
