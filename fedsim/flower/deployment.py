@@ -32,7 +32,7 @@ from fedsim.core.config.input_files import iterate_input_files, resolve_path
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.errors import NoCheckpointError
 from fedsim.core.file_formats import KEY, VersionedFormat
-from fedsim.core.run_files import DEPLOYMENT_FILE, PARAMS_FILE
+from fedsim.core.run_files import CHECKPOINT_FOLDER, DEPLOYMENT_FILE, PARAMS_FILE
 from fedsim.core.state_serialization import Arrays, pack_state, restore_state
 from fedsim.flower.flat_model import FlatModel
 from fedsim.flower.roster import Roster
@@ -116,7 +116,7 @@ class Deployment:
         self._model = model
         self._replay_options: dict[str, Any] = {}
         self._cohorts = np.zeros((0, (population.num_clients + 7) // 8), np.uint8)
-        self._state_file = self.path / "checkpoints" / "state.npz"
+        self._state_file = self.path / CHECKPOINT_FOLDER / "state.npz"
         app = {
             **app,
             "num_clients": population.num_clients,

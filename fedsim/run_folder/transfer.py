@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from fedsim.core.run_files import (
     METADATA_FILE,
     RUN_OUTPUT_NAMES,
     SCENARIO_FILE,
+    SPOOL_FILE,
     SUMMARY_FILE,
 )
 from fedsim.metrics.output_paths import OriginalRunPaths
@@ -41,6 +43,50 @@ DRIVER_OUTPUTS = (LOCK_FILE, HIDDEN_EVENT_LOG, MEMORY_FOLDER, "spool", "tensorbo
 _STAGED_SUMMARY = f".{SUMMARY_FILE}{TEMPORARY_SUFFIX}"
 SentFiles = Mapping[str, bytes | None]
 """A worker's files by name. None stands for one that it has sent before."""
+
+
+@dataclass(frozen=True)
+class RunReport:
+    """The state of a run's folder.
+
+    Attributes
+    ----------
+    files : the contents by relative path. None stands for a checkpoint's file that an earlier report has brought.
+    events : the lines of the run's spool, from the byte `events_start` on.
+    """
+
+    files: Mapping[str, bytes | None]
+    events: bytes
+    events_start: int
+    status: str = "interrupted"
+    exit_code: int = 0
+    error: str = ""
+
+
+class ReportReader:
+    """Reads a run's folder. A later call leaves out the events and checkpoints that an earlier one has read."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._events_end = 0
+        self._checkpoint_files: set[str] = set()
+
+    def read(self) -> RunReport:
+        """Return what the driver needs to bring its folder up to date."""
+        files: dict[str, bytes | None] = {}
+        for path in self._folder.rglob("*"):
+            name = path.relative_to(self._folder).as_posix()
+            if path.is_file() and name.partition("/")[0] not in (LOCK_FILE, MEMORY_FOLDER, SPOOL_FILE):
+                files[name] = None if name in self._checkpoint_files else path.read_bytes()
+        self._checkpoint_files = {name for name in files if name.startswith(f"{CHECKPOINT_FOLDER}/")}
+        events = b""
+        with suppress(FileNotFoundError), open(self._folder / SPOOL_FILE, "rb") as spool:
+            spool.seek(self._events_end)
+            events = spool.read()
+        # Another thread may be writing the last line.
+        report = RunReport(files, events[: events.rfind(b"\n") + 1], self._events_end)
+        self._events_end += len(report.events)
+        return report
 
 
 def read_for_worker(folder: Path, checkpoints: Path, worker_scenario: Scenario) -> dict[str, bytes]:

@@ -18,10 +18,11 @@ from typing import Any
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.engine.checkpoint.location import check_checkpoint_path
+from fedsim.run_folder.transfer import RunReport
 from fedsim.scenario import RayEngine, Scenario
 from fedsim.study.cluster.connection import connected_to_cluster
 from fedsim.study.cluster.pool import POLL_S, Worker, WorkerPool, open_pool
-from fedsim.study.cluster.remote_task import Machine, RayTaskInput, RunReport, TaskReport
+from fedsim.study.cluster.remote_task import Machine, RayTaskInput, TaskReport
 from fedsim.study.cluster.returned_runs import Deliveries, ReturnedRun, build_worker_scenario, check_sinks
 from fedsim.study.lanes import MAX_RUNS_PER_GROUP, RunBatchingPlan, group_runs_for_batching
 from fedsim.study.run_execution import (

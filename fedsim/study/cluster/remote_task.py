@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 from fedsim.analysis.run_result import RunResult
 from fedsim.backends.ray.version_check import read_software_versions
 from fedsim.core.config.input_files import using_transferred_files
-from fedsim.core.run_files import CHECKPOINT_FOLDER, LOCK_FILE, MEMORY_FOLDER, SPOOL_FILE
 from fedsim.engine.round.pausable_training import Suspendable
 from fedsim.run_folder.metadata import RunMetadata
+from fedsim.run_folder.transfer import ReportReader, RunReport
 from fedsim.scenario.plugins import record_in_memory_plugins
 from fedsim.study.cluster.file_transfer import SentInputs, download_inputs, open_temporary_work_folder
 from fedsim.study.lanes import execute_runs_in_shared_batches
@@ -68,24 +68,6 @@ class RayTaskInput:
     jobs: JobsByIndex
     partial_run_files: Mapping[int, Mapping[str, bytes]]
     inputs: SentInputs
-
-
-@dataclass(frozen=True)
-class RunReport:
-    """The state of a run's folder.
-
-    Attributes
-    ----------
-    files : the contents by relative path. None stands for a checkpoint's file that an earlier report has brought.
-    events : the lines of the run's spool, from the byte `events_start` on.
-    """
-
-    files: Mapping[str, bytes | None]
-    events: bytes
-    events_start: int
-    status: str = "interrupted"
-    exit_code: int = 0
-    error: str = ""
 
 
 @dataclass(frozen=True)
@@ -163,7 +145,7 @@ class ClusterWorker:
                 progress = _ProgressReporter(self._settings, report, index, job.folder)
                 runs[index] = _call_between_rounds(runs[index], progress.send_if_due)
             results = self._execute(runs)
-            reports = {index: _RunFolderReader(job.folder).read() for index, job in jobs.items()}
+            reports = {index: ReportReader(job.folder).read() for index, job in jobs.items()}
         for index, result in results.items():
             # Messages must name the run's final folder, not the temporary one.
             error = result.error.replace(str(jobs[index].folder), str(task.jobs[index].folder))
@@ -243,31 +225,6 @@ def _call_between_rounds(run: Suspendable[RunResult], function: Callable[[], Non
         raise
 
 
-class _RunFolderReader:
-    """Reads a run's folder. A later call leaves out the events and checkpoints that an earlier one has read."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._events_end = 0
-        self._checkpoint_files: set[str] = set()
-
-    def read(self) -> RunReport:
-        files: dict[str, bytes | None] = {}
-        for path in self._folder.rglob("*"):
-            name = path.relative_to(self._folder).as_posix()
-            if path.is_file() and name.partition("/")[0] not in (LOCK_FILE, MEMORY_FOLDER, SPOOL_FILE):
-                files[name] = None if name in self._checkpoint_files else path.read_bytes()
-        self._checkpoint_files = {name for name in files if name.startswith(f"{CHECKPOINT_FOLDER}/")}
-        events = b""
-        with suppress(FileNotFoundError), open(self._folder / SPOOL_FILE, "rb") as spool:
-            spool.seek(self._events_end)
-            events = spool.read()
-        # Another thread may be writing the last line.
-        report = RunReport(files, events[: events.rfind(b"\n") + 1], self._events_end)
-        self._events_end += len(report.events)
-        return report
-
-
 class _ProgressReporter:
     """Sends a run's metrics and checkpoints while it trains, so that they outlive the machine. It never waits."""
 
@@ -275,7 +232,7 @@ class _ProgressReporter:
         self._settings = settings
         self._report = report
         self._index = index
-        self._reader = _RunFolderReader(folder)
+        self._reader = ReportReader(folder)
         self._due = time.monotonic() + settings.report_every_s
         self._unread: list[Any] = []
 

@@ -38,6 +38,7 @@ from fedsim.run_folder.formats.event_log import hide_log, reveal_log
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 from fedsim.run_folder.state import has_scenario
 from fedsim.run_folder.transfer import (
+    RunReport,
     get_sent_run_id,
     publish_summary,
     read_for_worker,
@@ -51,7 +52,6 @@ from fedsim.scenario import RayEngine, Scenario
 from fedsim.scenario.plugins import record_in_memory_plugins, run_used_same_plugin_objects
 from fedsim.scenario.sections import Device, to_serial_engine
 from fedsim.store.sink import LocalBufferFileSink, write_spool_file_to_database
-from fedsim.study.cluster.remote_task import RunReport
 from fedsim.study.run_execution import ExecutableRun, with_shared_results_database
 from fedsim.system.files import reporting_disk_errors
 from fedsim.system.remote_checkpoint_folder import is_url
