@@ -10,7 +10,7 @@ participation:
   file: fleet-log.csv
   columns: {client: vehicle, start: parked, end: left}
   round_s: 1800
-  between: [2024-03-04, 2024-03-18]
+  between: ["2024-03-04", "2024-03-18"]
   assign: random  # Each seed deals the vans to the clients,
   offset_s: random  # and starts at another time.
   dropouts: true  # A van that leaves during a round does not reply.

@@ -111,7 +111,7 @@ DATED = "device,start,end|0,2024-03-04 08:00:00,2024-03-04 08:00:20|1,2024-03-04
         ("client,start_s,end_s|0,10,20|1,20,40", {"time_unit": "s"}, "x..x .xx.", None),
         (DATED, {}, "xx.. ..xx", None),
         (DATED, {"offset_s": 70}, "x... .xxx", "offset_s"),
-        (DATED, {"between": ["2024-03-04T08:00:10", "2024-03-04 09:00:30+01:00"]}, "x.x. .x.x", None),
+        (DATED, {"between": [datetime(2024, 3, 4, 8, 0, 10), "2024-03-04 09:00:30+01:00"]}, "x.x. .x.x", None),
         ("device,start,end|0,100,120|1,120,200", {"between": [110, 140], "offset_s": 10}, "..x. xx.x", None),
         ("device,start,end|0,100,120|1,120,200", {"between": [110, 140], "cycle": False}, "x... .xx.", None),
     ],
