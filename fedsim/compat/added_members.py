@@ -38,12 +38,12 @@ def _adapt(cls: type, names: Collection[str]) -> None:
     for one in reversed(cls.__mro__):
         if not one.__module__.startswith("fedsim."):
             annotations |= get_annotations(one)
-    for name, member in (dict.fromkeys(get_annotations(cls), MISSING) | members).items():
+    for name, member in (dict.fromkeys(annotations, MISSING) | members).items():
         if isinstance(member, HiddenHelper) or (name not in names and f"{name}()" not in names):
             continue
         base = next(base for base in cls.__mro__ if base.__module__.startswith("fedsim.") and name in vars(base))
         if name in names and name in annotations:
-            if is_unrelated_field(base, name, member, str(annotations[name])):
+            if is_unrelated_field(cls, base, name, member, str(annotations[name])):
                 type.__setattr__(cls, name, HiddenField(base, name, member))
         elif name in names and is_earlier_helper(cls, base, name, member):
             type.__setattr__(cls, name, HiddenHelper(base, name, member))

@@ -35,7 +35,26 @@ from fedsim.compat.type_hints import get_annotations, list_alternatives, signatu
 log = logging.getLogger(__name__)
 
 BUILT_IN = "built_in"
+HIDDEN_OPTIONS = {
+    **dict.fromkeys(("BufferedServer", "RoundServer"), ("average_rounds",)),
+    "Schedule": ("known_probabilities",),
+    "TableOptions": ("missing_values", "recording", "repeated_times", "short_clients"),
+    "Trace": (
+        "assign",
+        "between",
+        "columns",
+        "dataset",
+        "dropouts",
+        "initially",
+        "online",
+        "time_format",
+        "time_unit",
+        "timeout_s",
+    ),
+}
+"""The separable options that fedsim may read as attributes, because a subclass's own becomes a `HiddenField`."""
 SEPARABLE_OPTIONS = {
+    **HIDDEN_OPTIONS,
     **dict.fromkeys(("FedAvg", "FedStale", "FedSteer", "FedVARP"), ("cutoff",)),
     "Gossip": ("average", "balance", "cutoff", "mean_of", "rejoin"),
 }
@@ -162,7 +181,7 @@ def _is_own_option(cls: type, name: str, behaviors: Any, *, is_preset: bool = Fa
     if declared is not None and declared.stated_built_in is not None:
         return not declared.stated_built_in
     subclasses = cls.__mro__[: cls.__mro__.index(base)]
-    if base.__name__ != "Gossip":
+    if name == "cutoff" and base.__name__ != "Gossip":
         return any(name in vars(one) or name in get_annotations(one) for one in subclasses)
     if declared is None or name != "rejoin":
         return declared is not None
@@ -303,8 +322,10 @@ def find_helpers(cls: type[Any], base: type[Any], new_names: Mapping[str, str]) 
 # Names that fedsim took later
 
 
-def is_unrelated_field(base: type, name: str, member: Any, annotation: str) -> bool:
+def is_unrelated_field(cls: type, base: type, name: str, member: Any, annotation: str) -> bool:
     """Return whether a field with the name of a later member is an option, and no override."""
+    if name in HIDDEN_OPTIONS.get(base.__name__, ()):
+        return _is_own_option(cls, name, None)
     default = member.default if isinstance(member, Field) else member
     # A field may override any other property, but `Strategy.rule` is never a plain value.
     if name == "rule":

@@ -11,12 +11,17 @@ import pytest
 
 import fedsim
 from fedsim.cli import main
-from fedsim.compat.name_clashes import explain_clashes, read_option
+from fedsim.compat.name_clashes import HIDDEN_OPTIONS, explain_clashes, read_option
 from fedsim.compat.tables import PUBLIC_CLASSES, RENAMED, resolve
 from fedsim.core import ClientHooks, ScenarioError
 from fedsim.core.behaviors import FORMATS
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.data.table import Table
+from fedsim.participation.buffered.config import RoundServer
+from fedsim.participation.processes.schedule import Schedule
+from fedsim.participation.processes.trace import Trace
 from fedsim.scenario import from_dict
+from fedsim.scenario.checks.features import has_dropouts
 from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedavg import FedAvg
@@ -219,3 +224,52 @@ def test_the_type_of_rejoin_counts_in_any_spelling_except_in_stored_runs(annotat
     with loading_saved_scenario(first_format=FORMATS["0.8"]):
         stored = from_dict(BASE | {"strategy": {"name": cls}}).strategy
     assert read_option(stored, "rejoin") == read_option(copy(stored), "rejoin") == "keep"
+
+
+@pytest.fixture
+def fleet(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "log.csv").write_text("client,start_s,end_s\n0,10,125\n1,50,400\n2,20,70\n")
+    (tmp_path / "rows.csv").write_text("c,x,y\n" + "".join(f"{i % 3},{i % 5},{i % 2}\n" for i in range(30)))
+    return {
+        "name": "fleet",
+        "rounds": 4,
+        "data": {"dataset": "table", "path": "rows.csv", "label": "y", "client": "c"},
+        "model": {"name": "linear"},
+        "client": {"local_steps": 1, "lr": 0.1},
+        "participation": {"kind": "trace", "file": "log.csv", "round_s": 60},
+        "strategy": {"name": "fedavg"},
+        "engine": {"kind": "serial", "nodes": 1},
+    }
+
+
+@pytest.mark.parametrize(
+    ("section", "base", "options"),
+    [
+        ("participation", Trace, {"file": "log.csv", "round_s": 60}),
+        ("participation", Schedule, {"cohorts": ((0,), (1,), (2,), (0, 1))}),
+        ("data", Table, {"path": "rows.csv", "label": "y", "client": "c"}),
+        ("server", RoundServer, {}),
+    ],
+)
+def test_a_field_with_the_name_of_a_later_key_stays_the_users(fleet, caplog, section, base, options):
+    names = [name for one in base.__mro__ for name in HIDDEN_OPTIONS.get(one.__name__, ())]
+    cls = derive(base, dict.fromkeys(names, int), **dict.fromkeys(names, 0))
+    mine = cls(**options, **dict.fromkeys(names, 3))
+    expected = fedsim.run(replace(from_dict(fleet), **{section: base(**options)}))
+    found = fedsim.run(replace(from_dict(fleet), **{section: mine}))
+    assert found.final["test_loss"] == expected.final["test_loss"]
+    assert section == "server" or not list(mine.find_problems())
+    for name in names:
+        assert getattr(replace(mine), name) == 3
+        assert f"{name}=0" in repr(cls(**options))
+        assert caplog.text.count(f"Mine.{name} ") == 1
+
+
+@pytest.mark.parametrize("built_in", [True, False])
+def test_a_subclass_of_trace_is_a_plugin_and_can_state_its_meaning(fleet, caplog, built_in):
+    cls = derive(Trace, {"dropouts": bool}, dropouts=field(default=True, metadata={"built_in": built_in}))
+    found = fedsim.run(fleet, participation=cls(file="log.csv", round_s=60))
+    assert found.final["test_loss"] == fedsim.run(fleet, participation__dropouts=built_in).final["test_loss"]
+    assert has_dropouts(cls(kind="mine", file="log.csv", round_s=60)) == built_in
+    assert "Mine.dropouts" not in caplog.text

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import numpy as np
 
+from fedsim.compat.name_clashes import read_option
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
@@ -89,7 +90,7 @@ def _find_time_problems(config: TableOptions) -> Iterator[tuple[str, str]]:
     }
     for needed, keys in dependents.items():
         for key in keys:
-            if getattr(config, needed) is None and getattr(config, key) != getattr(type(config), key):
+            if getattr(config, needed) is None and read_option(config, key) != getattr(type(config), key):
                 yield key, f"applies only together with `{needed}`; set that, or remove this key"
     if config.window is not None and config.split_by == "random":
         yield "split_by", "windows are cut after a split by time; remove this key"

@@ -10,6 +10,7 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Len, MinLen
 
+from fedsim.compat.name_clashes import read_option
 from fedsim.core import EnvironmentInfo, Problem, ScenarioError
 from fedsim.core.client_names import ClientIds
 from fedsim.core.config.input_files import InputPath, get_cache_folder, resolve_path
@@ -18,6 +19,7 @@ from fedsim.core.rng import create_generator
 from fedsim.participation import fedscale
 from fedsim.participation.config import Participation
 from fedsim.participation.membership import GroupEnvironment
+from fedsim.participation.plugin import CustomParticipationProcess
 from fedsim.participation.traces.assignment import deal_devices, match_devices
 from fedsim.participation.traces.log import DeviceLog, read_log
 from fedsim.participation.traces.options import LogColumns, LogFormat, State, TimeUnit
@@ -87,7 +89,8 @@ class Trace(Participation):
     def __repr__(self) -> str:
         # `fedsim flower-app` hashes this text, so keys that are not set must not change it.
         values = {one.name: getattr(self, one.name) for one in fields(self) if one.repr}
-        shown = (f"{key}={value!r}" for key, value in values.items() if value or key not in _LOG_KEYS)
+        later = {one.name for one in fields(self) if one.name in _LOG_KEYS and one.metadata == ADDED_LATER}
+        shown = (f"{key}={value!r}" for key, value in values.items() if value or key not in later)
         return f"{type(self).__qualname__}({', '.join(shown)})"
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
@@ -157,7 +160,12 @@ class Trace(Participation):
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if the trace has no available client in the first `rounds` rounds, and None otherwise."""
-        process = self.build_unmodified_process(world)
+        process: object = self.build_unmodified_process(world)
+        if isinstance(process, CustomParticipationProcess):
+            process = process.inner
+        # A subclass may build a process of its own.
+        if not isinstance(process, AvailabilityTraceProcess):
+            return None
         if not np.diff(process.sessions.offsets)[process.devices].any():
             return "no client's device is ever online; check `between` and `online`"
         if rounds > _MAX_CHECKED_ROUNDS or len(process.cohort(1)) or process.find_seen(range(1, rounds + 1)).any():
@@ -180,7 +188,7 @@ def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) ->
         remedy = f"`fedsim data get {trace.dataset}` fetches it into {path.parent}"
         raise ScenarioError(f"participation.dataset: {trace.dataset} has not been downloaded; {remedy}")
     if fedscale.is_pickled(path):
-        for key in (key for key in _TABLE_KEYS if getattr(trace, key)):
+        for key in (key for key in _TABLE_KEYS if read_option(trace, key)):
             raise ScenarioError(f"participation.{key}: applies to a table, and not to FedScale's file; remove it")
         return fedscale.read_log(path, world, trace.client_ids)
     format = LogFormat(
@@ -191,7 +199,7 @@ def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) ->
         time_unit=trace.time_unit,
         time_format=trace.time_format,
         decimal=trace.decimal,
-        may_be_plain=trace.offset_s != "random" and not any(getattr(trace, key) for key in _LOG_KEYS),
+        may_be_plain=trace.offset_s != "random" and not any(read_option(trace, key) for key in _LOG_KEYS),
     )
     return read_log(path, format)
 

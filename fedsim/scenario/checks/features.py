@@ -18,6 +18,7 @@ from fedsim.core.needs import has_server
 from fedsim.core.objective import Objective
 from fedsim.core.personalization import PersonalMethod
 from fedsim.models.lora import find_lora
+from fedsim.participation.processes.trace import Trace
 from fedsim.scenario.checks.probe import iterate_nested_participation_configs
 
 Key = tuple[str, ...]
@@ -108,8 +109,7 @@ def _freezes_factor_by_round(model: Any) -> bool:
 def has_dropouts(participation: Any) -> bool:
     """Return whether the devices of any trace can leave during a round."""
     return any(
-        part.kind == "trace" and getattr(part, "dropouts", False)
-        for part in iterate_nested_participation_configs(participation)
+        isinstance(part, Trace) and part.dropouts for part in iterate_nested_participation_configs(participation)
     )
 
 
