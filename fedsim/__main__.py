@@ -25,6 +25,12 @@ def main() -> int:
     except KeyboardInterrupt:
         sys.stderr.write("interrupted\n")
         code = 130
+    except RuntimeError as error:
+        # Python 3.11 wraps a signal that arrives while an import creates a class.
+        if not isinstance(error.__cause__, KeyboardInterrupt):
+            raise
+        sys.stderr.write(f"{str(error.__cause__) or 'interrupted'}\n")
+        code = getattr(error.__cause__, "exit_code", 130)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The work is done; a late Ctrl-C would only print a traceback.
     return code
 

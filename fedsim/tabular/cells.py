@@ -197,7 +197,7 @@ def _choose_format(
     if dialect.columns and not header.is_match:
         header, candidate, sample = max(parses, key=lambda parse: len(parse[2][parse[0].start][1]))
         message = f"has {len(sample[header.start][1])} columns, but `columns` lists {len(dialect.columns)} names"
-        hint = SPACES_HINT if len(sample[header.start][1]) == 1 else hint
+        hint += SPACES_HINT if len(sample[header.start][1]) == 1 else ""
         raise ReadError(path, message + hint, header.line, "columns")
     return header, candidate, sample
 

@@ -132,7 +132,7 @@ def _download_rest(url: str, partial: Path) -> None:
             have = 0
         length = response.headers.get("Content-Length", "")
         total = have + int(length) if length.isdecimal() else None
-        progress = tqdm(total=total, initial=have, ncols=79, unit="B", unit_scale=True, delay=0.5)
+        progress = tqdm(total=total, initial=have, ncols=79, unit="B", unit_scale=True)
         with progress, open(partial, "ab" if have else "wb") as out:
             for chunk in response.iter_content(1 << 16):
                 progress.update(out.write(chunk))

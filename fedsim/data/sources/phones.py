@@ -6,7 +6,9 @@ import json
 import re
 import shutil
 from collections.abc import Sequence
+from contextlib import redirect_stderr
 from dataclasses import dataclass
+from io import StringIO
 from itertools import pairwise
 from pathlib import Path
 
@@ -43,8 +45,12 @@ class Phones(Source):
     """Converts the publisher's files into one table of sessions."""
 
     def _download_from_publisher(self, folder: Path, into: Path) -> None:
+        from tqdm import tqdm
+
         try:
-            files = [download.fetch(folder) for download in self.downloads]
+            # One bar for all files replaces a bar for each.
+            with tqdm(self.downloads, ncols=79, unit="file") as downloads, redirect_stderr(StringIO()):
+                files = [download.fetch(folder) for download in downloads]
         except ScenarioError as error:
             raise ScenarioError(f"{error}; clone the repository elsewhere, and pass it with --from") from error
         try:

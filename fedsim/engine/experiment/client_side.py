@@ -61,7 +61,9 @@ def _acts_on_each_step(scenario: Scenario, hooks: tuple[ClientHooks, ...]) -> bo
     # An attack without attackers must have the bits of no attack.
     if attack is not None and attack.defines("poison_batch") and (attack.share or attack.clients):
         return True
-    if any(overrides(hook, "mask_parameters", *STEP_METHODS) for hook in hooks):
+    # A selector's measurements must not change how the clients round.
+    acting = (hook for hook in hooks if not getattr(hook, "_only_measures", False))
+    if any(overrides(hook, "mask_parameters", *STEP_METHODS) for hook in acting):
         return True
     # These use `on_step` or `adaptive_lr`, which shows only when they train.
     return any(getattr(part, "_acts_on_each_step", False) for part in (*hooks, scenario.personal))
