@@ -16,6 +16,7 @@ from pathlib import Path
 from threading import Thread
 from typing import ClassVar
 
+import numpy as np
 import pytest
 
 from fedsim.cli import COMMANDS, main
@@ -271,6 +272,7 @@ def test_no_other_command_opens_a_connection(count: int | None, tmp_path: Path) 
     scenario = Path(__file__).parents[2] / "fedsim/cli/run/quickstart.yaml"
     quick = ["--set", "rounds=2", "--set", "engine.kind=serial"]
     alone = ["--parallel", "1", "-q"]  # in this process, where the guard is
+    np.savez(tmp_path / "new.npz", x=np.zeros((2, 64)))
     axes = ["--x", "client.lr=0.1,0.2", "--y", "client.local_steps=1,2", "--trials", "0"]
     commands = [
         ["validate", str(scenario)],
@@ -298,6 +300,8 @@ def test_no_other_command_opens_a_connection(count: int | None, tmp_path: Path) 
         ["new", "n"],
         ["schedule", str(scenario), "--out", "s.npz"],
         ["schema"],
+        ["explain", str(scenario), *quick, "--strategies", "fedavg", "--seeds", "2", "--out", "x", *alone],
+        ["predict", "a", "new.npz", "--out", "predicted.csv"],
         ["branch", "a", "--set", "rounds=4", "--out", "b", "-q"],
         ["doctor"],
         ["tag", "a", "best"],

@@ -36,7 +36,8 @@ SMALL: dict[str, Any] = {
     "rounds": 4,
     "data": {"dataset": "npz", "path": "d.npz", "clients": 4},
     "model": {"name": "linear"},
-    "client": {"local_steps": 1, "lr": 0.1},
+    # One test passes this run off as one of release 0.1, which had only this kernel.
+    "client": {"local_steps": 1, "lr": 0.1, "kernel": "torch"},
     "checkpoint": {"every": 2},
 }
 TRACED = {**SMALL, "participation": {"kind": "trace", "file": "t.csv", "round_s": 1}}

@@ -68,7 +68,7 @@ def test_auto_uses_processes_only_for_long_runs(monkeypatch: pytest.MonkeyPatch)
     much = {"rounds": 10_000, "client": {"local_steps": 100, "batch_size": 8}}
     kind, why = choice(**much)
     assert kind == "processes"
-    assert why.startswith("processes x 2: about ")
+    assert why.startswith("processes x 2: an estimated ")
     monkeypatch.setattr(auto_engine, "count_usable_cores", lambda: 1)
     assert choice(**much)[1].startswith("serial: there is only one core")
 

@@ -141,7 +141,7 @@ def test_a_run_of_an_earlier_release_keeps_its_count_and_is_flagged(run):
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.slow
 def test_a_run_warns_if_the_clocks_of_devices_and_trace_part(run, caplog, tmp_path, round_s, warns, is_nested):
-    (tmp_path / "t.csv").write_text("client,start_s,end_s\n0,0,5\n1,0,5\n")
+    (tmp_path / "t.csv").write_text("client,start_s,end_s\n0,0,5\n1,0,5\n2,0,5\n")
     trace = {"kind": "trace", "file": str(tmp_path / "t.csv"), "round_s": round_s}
     participation = {"kind": "all_of", "processes": [trace]} if is_nested else trace
     run(rounds=3, participation=participation, devices={"steps_per_s": 0.01}, client={"local_steps": 5})

@@ -141,9 +141,10 @@ def test_pull_copies_only_what_is_shared(name, private, run):
         "participation": {"kind": "schedule", "cohorts": [[0], [0, 1]]},
         "on_client_error": "drop",
     }
-    before = run(scenario, {"rounds": 1}).run
     Path("failing.py").write_text(FAILING_HOOK)
-    after = run(scenario, {"rounds": 2, "client.hooks": [{"name": "./failing.py:Failing"}]}).run
+    # With the hook in both runs, they have the same kernel.
+    scenario = change(scenario, {"client.hooks": [{"name": "./failing.py:Failing"}]})
+    before, after = (run(scenario, {"rounds": rounds}).run for rounds in (1, 2))
     for tensor, values in after.client_params(1).items():
         if values.ndim:
             source, own = (before.client_params(client)[tensor] for client in (0, 1))

@@ -197,7 +197,7 @@ def test_a_frozen_backbone_limits_batches_and_lanes_except_in_a_run_of_an_old_re
 
 
 def test_the_batch_size_is_used_and_changes_only_rounding():
-    scenario = load("s.yaml", ["model.name=linear", "evaluate.clients=all"])
+    scenario = load("s.yaml", ["model.name=linear", "evaluate.clients=all", "client.kernel=torch"])
     usual, small = (
         build_experiment(scenario),
         build_experiment(replace(scenario, evaluate=replace(scenario.evaluate, batch_size=7))),

@@ -13,6 +13,8 @@ from tests.docs.test_limits import PAGE
 from tests.scenario.test_idle_settings import BASE
 
 UNLIMITED = {
+    "a column or a state of a log": "client start end time state online",
+    "a weight, which costs nothing": "average_rounds",
     "an interval, a cutoff or a round": """
         after at audit cutoff every interval joins_at lane_bytes last leaves_at max_bytes max_staleness
         max_waiting min_characters patience period rounds selection_rounds smooth stride ticks worse_than

@@ -91,7 +91,8 @@ def test_fedproto_trace(over, row, run):
 
 
 def test_fedproto_without_weight_trains_locally(run):
-    assert not run(TABLE, proto(weight=0)).find_different_arrays(run(TABLE, {"personal": "local"}))
+    kernel = {"client.kernel": "torch"}
+    assert not run(TABLE, proto(weight=0) | kernel).find_different_arrays(run(TABLE, {"personal": "local"} | kernel))
 
 
 def test_fedproto_predicts_the_nearest_prototype(run):
