@@ -272,7 +272,7 @@ def test_no_other_command_opens_a_connection(count: int | None, tmp_path: Path) 
     scenario = Path(__file__).parents[2] / "fedsim/cli/run/quickstart.yaml"
     quick = ["--set", "rounds=2", "--set", "engine.kind=serial"]
     alone = ["--parallel", "1", "-q"]  # in this process, where the guard is
-    np.savez(tmp_path / "new.npz", x=np.zeros((2, 64)))
+    np.savez(tmp_path / "new.npz", x=np.zeros((2, 1, 8, 8)))
     axes = ["--x", "client.lr=0.1,0.2", "--y", "client.local_steps=1,2", "--trials", "0"]
     commands = [
         ["validate", str(scenario)],

@@ -151,6 +151,13 @@ def test_bad_input(text, keys, words, describe, tmp_path, capsys):
     assert [word for word in words.split() if word not in message] == []
 
 
+def test_a_large_log_is_read_whole(replay):
+    online = draw_fleet(2000, 120)
+    text = write_sessions(online, 10)
+    assert len(text) > 1 << 20
+    assert replay(text, 120).compute_shares() == pytest.approx(online.mean(axis=0))
+
+
 def draw_fleet(hours, devices):
     online = np.random.default_rng(0).random((hours, devices)) < 0.4
     online[[0, -1], 0] = True
