@@ -21,13 +21,13 @@ REQUIRED = {
     **{name: {"f": 1} for name in ("bulyan", "krum", "multi_krum", "trimmed_mean")},
 }
 ACTIVATING = {
-    **{(name, "cutoff"): ESTIMATED for name in ("fedstale", "fedsteer", "fedvarp")},
+    **{(name, "cutoff"): ESTIMATED for name in ("fedstale", "fedsteer")},
     **{
         (name, "f"): {"f": 1, "preaggregate": [{"kind": "nnm"}]}
-        for name in ("centered_clipping", "fltrust", "geometric_median", "norm_bounding")
+        for name in ("centered_clipping", "fltrust", "geometric_median", "median", "norm_bounding")
     },
-    ("fedavg", "cutoff"): ESTIMATED | {"normalise": "inverse_probability"},
-    ("fedavg", "probabilities"): {"normalise": "inverse_probability"},
+    **{(name, "cutoff"): ESTIMATED | {"normalise": "inverse_probability"} for name in ("fedavg", "fedvarp")},
+    **{(name, "probabilities"): {"normalise": "inverse_probability"} for name in ("fedavg", "fedvarp")},
     ("fedstale", "beta_max"): {"beta": "auto"},
     ("fltrust", "root_client"): {"root_examples": 100, "root_client": 0},
     ("gossip", "cutoff"): {"balance": "intervals"},
