@@ -38,6 +38,7 @@ BUILT_IN = "built_in"
 HIDDEN_OPTIONS = {
     **dict.fromkeys(("BufferedServer", "RoundServer"), ("average_rounds",)),
     "Schedule": ("known_probabilities",),
+    "Shakespeare": ("path",),
     "TableOptions": ("missing_values", "recording", "repeated_times", "short_clients"),
     "Trace": (
         "assign",

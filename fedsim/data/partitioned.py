@@ -75,6 +75,7 @@ class Partitioned:
     given_arrays : how the user's own arrays were read.
     fingerprints : the hashes by which a later run recognizes these examples.
     applied_encoding : the entries of preprocessing.json that a built-in table has already applied to `x` and `y`.
+    text_edition : the edition from which a text was read, if it has several.
 
     Examples
     --------
@@ -108,6 +109,7 @@ class Partitioned:
     given_arrays: GivenArrays | None = field(default=None, kw_only=True, metadata={"unhashed": True})
     fingerprints: Fingerprints | None = field(default=None, kw_only=True, compare=False, metadata={"unhashed": True})
     applied_encoding: dict[str, Any] | None = field(default=None, kw_only=True, metadata={"unhashed": True})
+    text_edition: str = field(default="", kw_only=True, metadata={"unhashed": True})
 
     @property
     def num_clients(self) -> int:

@@ -37,7 +37,7 @@ class RunRecord:
     commit : the commit of fedsim that trained it, if that is known.
     seconds : the time of its rounds and evaluations.
     totals : `bytes_sent` and `bytes_stored`, if the card shows them.
-    summary : a part of summary.json, without paths.
+    summary : a part of summary.json, without paths, and the `edition` of a text that has several.
     curves : the rounds and values of the card's metrics.
     """
 

@@ -283,6 +283,8 @@ class PaperReproductionResult:
 
 def _describe_record(record: RunRecord) -> dict[str, Any]:
     fields = {name: value for name, value in vars(record).items() if name not in ("summary", "curves", "exit_code")}
+    if "edition" in record.summary:
+        fields["edition"] = record.summary["edition"]
     return fields | {
         "step_variance": record.step_variance,
         "version": record.summary.get("versions", {}).get("fedsim", ""),

@@ -159,6 +159,8 @@ class CardJournal:
             if record is None or record.summary["run"] != result.summary["run"]:
                 commit = "" if result.was_reused else self._commit
                 record = describe_run(self.card, run, key, result, commit, self._loader)
+                if edition := self.data_hashes.editions.get(record.data):
+                    record = replace(record, summary={**record.summary, "edition": edition})
             self.used[key] = record
             for path, records in self._files.items():
                 if key not in records or records[key].summary["run"] != record.summary["run"]:

@@ -20,6 +20,7 @@ from fedsim.core import ClientData
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.needs import has_server
 from fedsim.core.state_serialization import flatten_state
+from fedsim.data.partitioned import Partitioned
 from fedsim.engine.run.node_count import use_node_count_of_cpu
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import MAIN_METRICS
@@ -72,16 +73,20 @@ def compute_dataset_sha256(data: Any) -> str:
 
 
 class DataHashes:
-    """The hashes of datasets, each of which is loaded once per seed."""
+    """The hashes of datasets, each of which is loaded once per seed. `editions` names the texts, by their hash."""
 
     def __init__(self) -> None:
         self._known: dict[tuple[str, int], str] = {}
+        self.editions: dict[str, str] = {}
 
     def compute(self, scenario: Scenario, seed: int) -> str:
         """Return the hash of a scenario's examples and their split."""
         key = repr(scenario.data), seed
         if key not in self._known:
-            self._known[key] = compute_dataset_sha256(scenario.data.load(seed, scenario.folder))
+            data = scenario.data.load(seed, scenario.folder)
+            self._known[key] = compute_dataset_sha256(data)
+            if isinstance(data, Partitioned) and data.text_edition:
+                self.editions[self._known[key]] = data.text_edition
         return self._known[key]
 
 
