@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema.json
 # The FedStale experiment (Rodio & Neglia, ECAI 2024) on a fifth of MNIST. Half of the 24 clients always participate, the
-# rest in half of the rounds. A fraction h of the clients has two labels swapped.
+# rest in half of the rounds. Every client swaps a fraction h of two labels: 0 and 1, or 8 and 9.
 #
 #   fedsim data get mnist
 #   fedsim reproduce rodio2024-mnist
@@ -18,8 +18,9 @@ rounds: 400
 data:
   dataset: mnist
   clients: 24
-  partition: {kind: fraction, share: 0.2, of: {kind: label_swap, share: 0.5}}
+  partition: {kind: fraction, share: 0.2, of: {kind: "fedsim.cards.swaps:PartialSwap", share: 0.5}}
   test_per_client: 0.2
+  normalise: {mean: [0.1307], std: [0.3081]}
 
 model: {name: cnn, channels: [32, 64], kernel: 3, dense: [128], init: torch}
 
@@ -53,12 +54,14 @@ card:
     paper: >-
       FedStale: Rodio, Neglia, "FedStale: leveraging stale client updates in federated learning", ECAI 2024,
       arXiv 2405.04171 (abstract; its figures were not read)
-    code: github.com/arodio/FedStale (run.sh of MNIST, models.py, activity_estimator.py)
-    commit: 044994e2ad652d7243ed40b203228f6d4dded85c
+    code: github.com/arodio/FedStale (run.sh of MNIST, datasets.py, models.py, activity_estimator.py)
+    commit: 9584ad9
   ours:
     - this experiment has 400 rounds and three seeds; the authors' script has 4,000 rounds and one seed
-    - randomly chosen clients each swap one pair of labels; we did not check which clients and labels the authors' code
-      chooses
+    - h is 0.5, between the authors' levels 0.4 and 0.6
+    - a client swaps labels before it holds out its test images; the authors swap the fraction h of each part
+    - both pairs of labels are equally common among the less available clients; the authors leave that to the order in
+      which the file system lists the clients' folders
     - a fifth of the 60,000 training images is used, and each client holds out a fifth; the authors partition training
       and test images together
   seeds: 3
@@ -66,5 +69,5 @@ card:
   claims:
     - {says: giving stale updates half weight is better than ignoring them, metric: client_accuracy_mean, of: beta 0.5, above: beta 0}
     - {says: giving stale updates half weight is better than giving them full weight, metric: client_accuracy_mean, of: beta 0.5, above: beta 1}
-  hours: {full: 3, quick: 0.15}
+  hours: {full: 0.7, quick: 0.04}
   quick: {rounds: 16, evaluate.every: 8, card.last: 1}

@@ -19,8 +19,8 @@ from fedsim.data.partitions.division import Division, Pool, merge_divisions
 class Fraction(PooledDataPartition):
     """Uses a random fraction of the training examples, and divides them among the clients with another partition.
 
-    Of n examples, round(share * n) are used. The test set is not reduced. For example, FedStale's experiments use a
-    fifth of MNIST: `{kind: fraction, share: 0.2, of: {kind: label_swap, share: 0.5}}`.
+    Of n examples, round(share * n) are used. The test set is not reduced. For example, this swaps labels in a
+    fifth of the data: `{kind: fraction, share: 0.2, of: {kind: label_swap, share: 0.5}}`.
     """
 
     kind: Literal["fraction"] = "fraction"

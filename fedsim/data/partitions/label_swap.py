@@ -23,8 +23,7 @@ class LabelSwap(PooledDataPartition):
 
     The examples are first divided among the clients by another partition, which the option `of` names.
 
-    This is the heterogeneity in Rodio and Neglia, "FedStale: leveraging stale client updates in federated learning",
-    ECAI 2024: the same images have different labels at different clients. The labels are also swapped in these clients'
+    The same images then have different labels at different clients. The labels are also swapped in these clients'
     local test sets (`test_per_client`), but not in the global test set. Of N clients, round(share * N) swap labels.
     """
 

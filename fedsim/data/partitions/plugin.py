@@ -6,6 +6,7 @@ The function, or the class's method `assign_clients` (or `owners`), is called wi
 from __future__ import annotations
 
 import inspect
+from abc import ABC, abstractmethod
 from typing import Any
 
 import numpy as np
@@ -24,6 +25,14 @@ from fedsim.plugins.reference import PluginRef
 
 PARTITION_ARGUMENTS = ("labels", "clients", "seed")
 """The arguments that a custom partition is called with."""
+
+
+class Relabeling(ABC):
+    """The base class of a card's partition that also changes labels. Other custom partitions only assign clients."""
+
+    @abstractmethod
+    def apply_label_changes(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
+        """Return the labels that the clients see, given the client of each example."""
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
@@ -65,13 +74,15 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
                 assignment = getattr(partitioner, method)(labels, clients, seed)
         return _check_assignment(assignment, len(labels), clients, plugin_ref)
 
+    def apply_label_changes(self: Any, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
+        partition: Relabeling = target(**self.options())
+        return partition.apply_label_changes(labels, owners, clients, seed)
+
+    methods: dict[str, Any] = {"assign_clients": assign_clients}
+    if is_class and issubclass(target, Relabeling):
+        methods |= {"apply_label_changes": apply_label_changes, "needs_class_labels": True}
     return build_plugin_config(
-        extension_point,
-        plugin_ref,
-        "kind",
-        PooledDataPartition,
-        options=options,
-        methods={"assign_clients": assign_clients},
+        extension_point, plugin_ref, "kind", PooledDataPartition, options=options, methods=methods
     )
 
 
