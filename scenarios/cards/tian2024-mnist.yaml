@@ -21,6 +21,19 @@ compare:
   - {name: corrected, strategy: {name: gossip, preset: tian2024, topology: {kind: regular, degree: 8}}}
   - name: common start
     strategy: {name: gossip, preset: plain, topology: {kind: regular, degree: 8}, initialisation: common}
+  # The same three with the network and the solver that the authors had when they wrote the paper.
+  - name: Caffe plain
+    strategy: {name: gossip, preset: plain, topology: {kind: regular, degree: 8}, evaluate_nodes: 10}
+    model: &lenet {name: "fedsim.cards.caffe:lenet", init: caffe_xavier}
+    client: &solver {hooks: [{name: "fedsim.cards.caffe:Solver"}]}
+  - name: Caffe corrected
+    strategy: {name: gossip, preset: tian2024, topology: {kind: regular, degree: 8}, evaluate_nodes: 10}
+    model: *lenet
+    client: *solver
+  - name: Caffe common start
+    strategy: {name: gossip, preset: plain, topology: {kind: regular, degree: 8}, initialisation: common, evaluate_nodes: 10}
+    model: *lenet
+    client: *solver
 
 evaluate: {every: 20}
 
@@ -35,11 +48,14 @@ card:
     code: github.com/twoentartian/DFL_torch (model_average.py, model_variance_correct.py, the optimiser)
     commit: 9ded1adfd8ec09611e8a50bba2dca6d4d038e1b7
   ours:
+    - that code is younger than the paper, and the first three entries take LeNet-5. The Caffe entries have the authors'
+      network and solver of March 2024 (github.com/twoentartian/DFL2 at a53ac01), with weight decay 5e-4, a decaying rate
+      and twice that rate for biases. They evaluate 10 of the 50 nodes
     - the ratio of variances has no epsilon; the authors' code adds 1e-4 to the numerator and the denominator
-    - all nodes step at the same time, without weight decay, and plain averaging weights a node's own model like one
+    - all nodes step at the same time, LeNet-5 without weight decay, and plain averaging weights a node's own model like one
       neighbor's; by default, the authors' code (commit 023fa40) steps each node every 8 to 12 ticks, has weight decay
       1e-4, and gives a node's own model half of the weight
-    - the distribution of the initial weights is our choice, and pixels are scaled to [0, 1]
+    - the initial weights have Caffe's distribution in all entries, and pixels are scaled to [0, 1]
     - the topology, the number of nodes, the IID partition, the number of rounds and the target accuracy are our choice
     - the claims cover only the training plateau and the effect of the variance correction, on one graph
   seeds: 3
@@ -49,7 +65,11 @@ card:
     - {says: variance correction gives a higher final accuracy than plain averaging, metric: node_accuracy_mean, of: corrected, above: plain}
     - {says: a common initialization avoids the plateau, metric: rounds_to_target, of: common start, below: plain}
     - {says: variance correction is within two percentage points of a common initialization, metric: node_accuracy_mean, of: corrected, within: common start, by: 0.02}
-  hours: {full: 0.48, quick: 0.1}
+    - {says: "with Caffe's LeNet, variance correction ends the plateau sooner", metric: rounds_to_target, of: Caffe corrected, below: Caffe plain}
+    - {says: "with Caffe's LeNet, variance correction gives a higher final accuracy", metric: node_accuracy_mean, of: Caffe corrected, above: Caffe plain}
+    - {says: "with Caffe's LeNet, a common initialization avoids the plateau", metric: rounds_to_target, of: Caffe common start, below: Caffe plain}
+    - {says: "with Caffe's LeNet, variance correction is within two points of a common initialization", metric: node_accuracy_mean, of: Caffe corrected, within: Caffe common start, by: 0.02}
+  hours: {full: 1.7, quick: 0.15}
   quick:
     rounds: 60
     evaluate.every: 10
@@ -58,3 +78,6 @@ card:
     compare.0.strategy.evaluate_nodes: 5
     compare.1.strategy.evaluate_nodes: 5
     compare.2.strategy.evaluate_nodes: 5
+    compare.3.strategy.evaluate_nodes: 2
+    compare.4.strategy.evaluate_nodes: 2
+    compare.5.strategy.evaluate_nodes: 2
