@@ -6,6 +6,7 @@ use_directory_urls: false # pages can be opened from a folder, without a server
 exclude_docs: |
   reference.py
   papers.py
+  misses.py
   rare_clients.py
   architecture.py
   api.py

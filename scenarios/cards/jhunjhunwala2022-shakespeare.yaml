@@ -3,6 +3,10 @@
 #
 #   fedsim data get shakespeare
 #   fedsim reproduce jhunjhunwala2022-shakespeare
+#
+# On the paper's edition, which the manual's page "Published numbers" locates:
+#
+#   fedsim reproduce jhunjhunwala2022-shakespeare --set data.path=data/pg100.txt
 
 name: jhunjhunwala2022-shakespeare
 seed: 1

@@ -42,7 +42,9 @@ card:
     - the attackers copy client 14; the authors' attack chooses its target, which is 14, 17 and 1 in their three seeds
     - each attacker holds one image, which the honest clients lack
     - Krum sums squared distances; the authors' code sums their fourth powers
-    - each client draws its own dropout masks; the authors restore the random state after each worker, so all share them
+    - >-
+      each client draws its own dropout masks; the authors restore the random state after each worker, so theirs are the
+      same for all workers and rounds
     - the tolerance is twice the published spread
   seeds: 3
   last: 5

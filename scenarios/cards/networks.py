@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 
 def flamby_logistic(draw: int = 42) -> nn.Module:
@@ -47,7 +47,7 @@ def opacus_cnn() -> nn.Module:
     )
 
 
-def bucketing_cnn() -> nn.Module:
+def bucketing_cnn() -> nn.Sequential:
     """Return the network of Karimireddy et al., which has no ReLU after its second convolution."""
     return nn.Sequential(
         nn.Conv2d(1, 32, 3),
@@ -61,6 +61,32 @@ def bucketing_cnn() -> nn.Module:
         nn.Dropout(0.5),
         nn.Linear(128, 10),
     )
+
+
+def bucketing_start(draw: int = 0, frozen_masks: bool = False) -> nn.Module:
+    """Return the model from which Karimireddy et al. start with the seed `draw`, optionally with their fixed masks."""
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(draw)
+        network = bucketing_cnn()
+        if frozen_masks:
+            network[4] = FrozenDropout(0.25, (32, 64, 1, 1))
+            network[8] = FrozenDropout(0.5, (32, 128))
+        return network
+
+
+class FrozenDropout(nn.Module):
+    """Dropout that draws one mask for each place in a batch, and keeps it."""
+
+    mask: Tensor
+
+    def __init__(self, rate: float, shape: tuple[int, ...]) -> None:
+        super().__init__()
+        self.register_buffer("mask", nn.functional.dropout(torch.ones(shape), rate))
+
+    def forward(self, x: Tensor) -> Tensor:
+        if not self.training:
+            return x
+        return x * self.mask[torch.arange(x.shape[0], device=x.device) % len(self.mask)]
 
 
 def pfllib_cnn() -> nn.Module:

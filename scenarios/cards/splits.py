@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from random import Random
-from typing import Any
+from typing import Annotated, Any
 
 import numpy as np
 import numpy.typing as npt
+from annotated_types import Gt
 
 from fedsim.core import ScenarioError
 from fedsim.data import get_catalog
@@ -41,11 +42,17 @@ def fedstale_mnist(clients: int) -> Arrays:
 
 
 def fedvls_mnist(clients: int) -> Arrays:
-    """Hold out a quarter of all images, and divide the others by label."""
+    """Hold out a quarter of all images, and divide the others by label with Dirichlet(0.1)."""
+    # An option here would change the hash of stored runs.
+    return fedvls_dirichlet(clients, _ALPHA)
+
+
+def fedvls_dirichlet(clients: int, alpha: Annotated[float, Gt(0)]) -> Arrays:
+    """Return the split of `fedvls_mnist` for any concentration."""
     x, y, _ = _pool("mnist")
     generator = np.random.RandomState(1)
     train, test = _hold_out_quarter(np.arange(len(y)), generator)
-    parts = _divide_with_cap(y[train], clients, 256, generator)
+    parts = _divide_with_cap(y[train], clients, 256, alpha, generator)
     return _gather(x, y, [train[part] for part in parts]) | {"x_test": x[test], "y_test": y[test]}
 
 
@@ -53,7 +60,7 @@ def pfllib(clients: int) -> Arrays:
     """Divide all of Fashion-MNIST by label, and hold out a quarter at each client."""
     x, y, _ = _pool("fashion-mnist")
     generator = np.random.RandomState(1)
-    parts = _divide_with_cap(y, clients, 40, generator)
+    parts = _divide_with_cap(y, clients, 40, _ALPHA, generator)
     train, test = zip(*(_hold_out_quarter(part, generator) for part in parts), strict=True)
     return _gather(x, y, train) | _gather(x, y, test, "_test")
 
@@ -83,7 +90,9 @@ def _hold_out_quarter(rows: Ints, generator: np.random.RandomState) -> tuple[Int
     return train, test
 
 
-def _divide_with_cap(labels: Ints, clients: int, least: int, generator: np.random.RandomState) -> list[Ints]:
+def _divide_with_cap(
+    labels: Ints, clients: int, least: int, alpha: float, generator: np.random.RandomState
+) -> list[Ints]:
     """Draw NIID-Bench's capped Dirichlet split until each client has `least` examples."""
     # With little data, the authors' minimum might never be met.
     least = min(least, len(labels) // (10 * clients))
@@ -91,7 +100,7 @@ def _divide_with_cap(labels: Ints, clients: int, least: int, generator: np.rando
         parts: list[Ints] = [np.empty(0, np.int64)] * clients
         for label in range(_CLASSES):
             rows = generator.permutation(np.flatnonzero(labels == label))
-            shares = generator.dirichlet([_ALPHA] * clients) * [len(part) < len(labels) / clients for part in parts]
+            shares = generator.dirichlet([alpha] * clients) * [len(part) < len(labels) / clients for part in parts]
             cuts = (np.cumsum(shares / shares.sum()) * len(rows)).astype(int)
             parts = [np.concatenate(pair) for pair in zip(parts, np.split(rows, cuts[:-1]), strict=True)]
         if min(map(len, parts)) >= least:
