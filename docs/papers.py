@@ -10,11 +10,12 @@ import json
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from math import nan
+from math import isnan, nan
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from misses import CHANGES, OVERRIDES, PREDICTIONS, format_predictions, format_smoothed_first_runs
 from rare_clients import SERIES, TASKS, draw_differences, read_columns, tabulate, tabulate_gossip
 
 from fedsim.analysis.cards.files import JSON_FILE
@@ -39,14 +40,14 @@ SOURCES = {
     "wang2024-cifar10": "FedAU",
     "tian2024-mnist": "Tian et al.",
     "mcmahan2017-mnist": "McMahan et al.",
-    "mcmahan2017-shakespeare": "McMahan's Shakespeare",
+    "mcmahan2017-shakespeare-windows": "McMahan's Shakespeare",
     "opacus-mnist": "Opacus",
     "karimireddy2022-mnist": "Karimireddy et al.",
     "li2022-fashion": "Flower's NIID-Bench",
     "guo2025-mnist": "Guo et al.",
     "pfllib-fashion": "PFLlib",
 }
-"""The cards on the page of published numbers."""
+"""The cards on the page of published numbers, each with the protocol that got the first verdict."""
 Result = Mapping[str, Any]
 VERDICTS = {"holds": "**holds**", "fails": "**fails**"}
 """The two decided verdicts as the page prints them. Any other verdict is printed as "undecided"."""
@@ -91,7 +92,7 @@ the card asks for more.
 
 `--set` and `--seeds` enlarge an experiment, and you can repeat the command to continue after an interruption. For
 example, FedStale's authors train for 4,000 rounds at six levels of label swapping. Each level takes about ten times as
-long as the run reported below:
+long as the card:
 
     fedsim reproduce rodio2024-mnist --set data.partition.of.share=0.2 --set rounds=4000 --out runs/rodio-0.2
 """
@@ -104,8 +105,11 @@ def save_results(folders: Sequence[str]) -> None:
         path = Path(folder) / JSON_FILE
         result = json.loads(path.read_text())
         name = result["card"]
-        if name in (*SOURCES, *TASKS, *SERIES) and (result["form"] != "full" or result["changed"] or result["added"]):
-            sys.exit(f"{path}: is not the card as it stands; run it without --quick, --set, --seeds and --add")
+        overrides = [*OVERRIDES.get(name, ())]
+        is_changed = result["form"] != "full" or result["changed"] != overrides or result["added"]
+        if name in (*SOURCES, *OVERRIDES, *TASKS, *SERIES) and is_changed:
+            command = " --set ".join([f"fedsim reproduce {name}", *overrides])
+            sys.exit(f"{path}: is not the result of `{command}`; add no --quick, --set, --seeds or --add to that")
         (SAVED_RESULTS / f"{name}.json").write_text(format_json_records(result), "utf-8")
         if name in TASKS:
             draw_differences(read_columns(_read_results(), TASKS), FOLDER / "figures" / "rare-clients.png")
@@ -145,6 +149,9 @@ def build_pages() -> dict[str, str]:
     blocks = {
         "published": _format_published(recorded),
         "headline numbers": _count_experiments(recorded),
+        "changed": _format_changes(recorded),
+        "first runs smoothed": format_smoothed_first_runs(),
+        **{block: format_predictions(block) for block in PREDICTIONS},
         "unpublished": _format_unpublished(recorded),
         "results": join_cells(*tabulate(read_columns(recorded, TASKS))),
         "gossip": join_cells(*tabulate_gossip(recorded)),
@@ -177,12 +184,13 @@ def _format_published(results: Mapping[str, Result]) -> str:
             verdicts = [_judge(number) for number in numbers]
             verdicts = verdicts[:1] if len(set(verdicts)) == 1 else verdicts
             is_weak = all(_is_met_by_fedavg(number, result["published"]) for number in numbers)
+            is_changed = any(not isnan(_measure_again(name, number)) for number in numbers)
             rows.append(
                 (
                     source,
                     entry + {"rounds_to_target": ", rounds", "dp_epsilon": ", epsilon"}.get(metric, ""),
                     *(", ".join(_format_value(metric, number[key]) for number in numbers) for key in ("value", "mean")),
-                    re.sub("missed|outside", r"**\g<0>**", ", ".join(verdicts)) + " †" * is_weak,
+                    re.sub("missed|outside", r"**\g<0>**", ", ".join(verdicts)) + " †" * is_weak + " ‡" * is_changed,
                     "at most" if first["at_most"] else _format_value(metric, first["tolerance"]),
                     str(first["seeds"] or "–"),
                     _format_time([run for run in result["runs"] if run["entry"] == entry]),
@@ -210,35 +218,67 @@ def _is_met_by_fedavg(number: Result, numbers: Sequence[Result]) -> bool:
     )
 
 
+def _list_tested(result: Result) -> list[Result]:
+    return [number for number in result["published"] if number["tolerance"] is not None]
+
+
+def _measure_again(name: str, number: Result) -> float:
+    """Return fedsim's value in the changed comparison, or NaN if there is none."""
+    _, measures = CHANGES.get(name, ("", {}))
+    measure = measures.get((number["of"], number["at"]))
+    return nan if measure is None else measure.compute() / 100
+
+
+def _judge_again(name: str, number: Result) -> str:
+    """Judge the changed comparison by the first tolerance. Without a result, the first verdict stands."""
+    mean = _measure_again(name, number)
+    return _judge(number if isnan(mean) else {**number, "mean": mean, "verdict": ""})
+
+
+def _format_changes(results: Mapping[str, Result]) -> str:
+    rows = []
+    for name, (change, measures) in CHANGES.items():
+        numbers = {(number["of"], number["at"]): number for number in _list_tested(results[name])}
+        for entry, at in measures:
+            number = numbers[entry, at]
+            mean = _measure_again(name, number)
+            rows.append(
+                (
+                    SOURCES[name],
+                    f"{entry}, round {at}" if isinstance(at, int) else entry,
+                    f"{100 * number['value']:.1f}",
+                    f"{100 * number['mean']:.1f}, {_judge(number)}",
+                    change,
+                    "not run" if isnan(mean) else f"{100 * mean:.1f}, {_judge_again(name, number)}",
+                )
+            )
+    return join_cells(("source", "entry", "published", "first verdict", "changed afterward", "result"), rows, ())
+
+
 def _count_experiments(results: Mapping[str, Result]) -> str:
-    """Count each card once, however many values it has, and name those that are not fully met."""
-    met, bounded, missed = [], [], []
+    """Count each card once, however many values it has. One that matches only after a change is counted apart."""
+    met, bounded, changed, missed = [], [], [], []
     for name, source in SOURCES.items():
-        numbers = [number for number in results[name]["published"] if number["tolerance"] is not None]
-        if misses := [number for number in numbers if _judge(number) not in MATCHES]:
-            missed.append(f"  - {source}: {_describe_misses(misses, len(numbers))}.\n")
+        numbers = _list_tested(results[name])
+        if any(_judge_again(name, number) not in MATCHES for number in numbers):
+            missed.append(source)
+        elif any(_judge(number) not in MATCHES for number in numbers):
+            changed.append(source)
         elif any(not number["at_most"] for number in numbers):
             met.append(source)
         elif numbers:
             bounded.append(source)
+    total = len(met + bounded + changed + missed)
     return (
-        f"We repeated [{len(met + bounded + missed)} published experiments](docs/explanation/published-numbers.md) "
-        "on their real data.\n"
-        "We fixed each tolerance beforehand, mostly at three points of accuracy or less.\n\n"
-        f"- {len(met)} experiments match within their tolerances.\n"
-        f"- One by {' and '.join(bounded)} passes a weaker test: it needs at most the published number of rounds.\n"
-        f"- In {len(missed)} experiments, an accuracy is outside its tolerance:\n"
-        f"{''.join(missed)}\n"
-        "That page also shows where our curves differ from those of FedVARP's paper."
+        f"We repeated [{total} published experiments](docs/explanation/published-numbers.md) on their real data, "
+        "with tolerances that we fixed beforehand, mostly at three points of accuracy or less.\n"
+        f"Of these, {len(met)} matched at once, and {len(bounded)} passed the weaker test of needing at most the "
+        f"published number of rounds ({', '.join(bounded)}).\n"
+        f"We count {len(changed)} apart, where the match came only after we had seen a miss and changed the comparison "
+        f"({', '.join(changed)}).\n"
+        f"In {len(missed)}, an accuracy is still outside its tolerance ({', '.join(missed)}); "
+        "that page says what is known about the causes, and where our curves differ from FedVARP's."
     )
-
-
-def _describe_misses(misses: Sequence[Result], total: int) -> str:
-    worst = max(misses, key=lambda number: abs(number["mean"] - number["value"]))
-    own, published = (_format_value(worst["metric"], worst[key]) for key in ("mean", "value"))
-    seeds = ", on one seed" if worst["seeds"] == 1 else ""
-    count = f"{len(misses)} of {total} values; the largest gap is in " if len(misses) > 1 else ""
-    return f"{count}the entry `{worst['of']}` ({own}% instead of {published}%{seeds})"
 
 
 def _format_unpublished(results: Mapping[str, Result]) -> str:
@@ -250,6 +290,7 @@ def _format_unpublished(results: Mapping[str, Result]) -> str:
             (table,) = (table for table in results[name]["tables"] if table["metric"] == "summary")
             rows = [row for row in table["rows"] if row[0] in entries]
             parts.append(_format_saved_table(table | {"title": f"{source}: {name}", "rows": rows}))
+            parts += filter(None, [_format_not_run(results[name])])
     return "\n\n".join(parts)
 
 
@@ -270,7 +311,10 @@ def _format_origin(runs: Sequence[Result]) -> str:
     commit, kernel, processor = (
         ", ".join(sorted(names)) for names in (commits, kernels, {run["processor"] for run in runs})
     )
-    return f"The runs took {_format_time(runs)} in all ({processor}), with the kernel {kernel}, at commit {commit}."
+    text = "".join(f" The text is {name}." for name in sorted({run["edition"] for run in runs if "edition" in run}))
+    return (
+        f"The runs took {_format_time(runs)} in all ({processor}), with the kernel {kernel}, at commit {commit}.{text}"
+    )
 
 
 def _format_not_run(result: Result) -> str:
