@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import json
 import shlex
+from copy import copy
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -28,11 +29,21 @@ from fedsim.study.reproduce import (
     plan_card,
     read_card_section,
 )
-from tests.data.stand_ins import write_cifar, write_heart_disease
+from tests.data.stand_ins import write_cifar, write_complete_works, write_heart_disease
 
 pytestmark = pytest.mark.slow
 
 BENCHMARK_ROWS = 13
+CARBON_MATRIX = "av-mat_nonlinear-optimization-cvxpy_w-no-w_a-0.1.csv"
+REAL_FILES = {
+    "processed.cleveland.data": "a74b7efa387bc9d108d7d0115d831fe9b414b29ae7124f331b622b4efa0427c8",
+    "processed.hungarian.data": "d1ad108f785768cd3d7e82dc522e6f5a61eea93cccfb3a46ee8076f73fc3d796",
+    "processed.switzerland.data": "834a405ccf5b66ab4056bb77794adc8df0b7125186454c0a1d002d33c6c3b314",
+    "processed.va.data": "e7c93d8d0d2acdadfa4c5e8de768e2191e7f618b952e29623f1f0d5949ff6b8f",
+    "pg100.txt": "df0204dc84dc94f6807c875b3d48d1becf7d0572f78d6af819808cb3b290609d",
+    "phones.csv": "218ed1d752abce7c03f2c50f9562367bc2611207174a3670b8e1fc70efac2b7d",
+    CARBON_MATRIX: "0ea184b9db11e553548c6e6b8b789b99856d7be2fdb68092d08a81885fa1dc97",
+}
 CARD = """\
 name: tiny
 seed: 1
@@ -195,7 +206,7 @@ def write_mnist(folder: Path) -> None:
 def write_shakespeare(folder: Path) -> None:
     """Write the files of the Shakespeare dataset, with eight speaking roles in total."""
     folder.mkdir(parents=True)
-    lines = "\n\n".join(f"Role {word}.\n" + f"{word} to be or not to be " * 60 for word in "abcdefgh")
+    lines = "\n\n".join(f"Role {word}.\n" + f"{word} to be or not to be\n" * 60 for word in "abcdefgh")
     for place, name in enumerate(sources()["shakespeare"].files):
         (folder / name).write_text("ACT I.\n\n" + (lines if place == 0 else ""))
 
@@ -215,7 +226,8 @@ def stand_ins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("fetched/phones").mkdir()
     sessions = "".join(f"{phone},0,{500_000 - 1000 * phone}\n" for phone in range(300))
     Path("fetched/phones/phones.csv").write_text(f"client,start_s,end_s\n{sessions}")
-    Path("data/av-mat_nonlinear-optimization-cvxpy_w-no-w_a-0.1.csv").write_text("1,1\n" * 7)
+    Path("data", CARBON_MATRIX).write_text("1,1\n" * 7)
+    write_complete_works(Path("data/pg100.txt"))
 
 
 @pytest.mark.usefixtures("stand_ins")
@@ -235,13 +247,24 @@ def test_shipped_results_have_the_protocols_of_their_cards():
         assert {len(record.commit) for record in records} == {40}, file.name
         saved = json.loads((Path(__file__).parents[2] / f"docs/cards/{file.stem}.json").read_text())
         assert sorted(run["protocol"] for run in saved["runs"]) == sorted(record.protocol for record in records)
-        scenario = load_paper_reproduction_card(file.stem)
-        # For these cards, the protocol includes files of which only stand-ins are here.
-        if scenario.card.files is None and scenario.data.dataset not in ("heart-disease", "shakespeare"):
-            # A search, and the scenario that it chooses, follow from the recorded trials.
-            results = {record.protocol: record.as_result(Path()) for record in records}
-            runs = plan_card(scenario).predict_runs(partial(look_up, results), scenario.card.last)
-            assert set(results) <= set(map(hash_protocol, runs)), file.name
+        scenario = load_paper_reproduction_card(file.stem, saved["changed"])
+        # A search, and the scenario that it chooses, follow from the recorded trials.
+        results = {record.protocol: record.as_result(Path()) for record in records}
+        planned = set()
+        runs = plan_card(scenario).predict_runs(partial(look_up, results, planned), scenario.card.last)
+        planned |= {hash_with_real_files(run) for run in runs if run.trial is None}
+        assert set(results) <= planned, file.name
+        if "shakespeare" in file.stem:
+            year = "1998" if scenario.data.path is None else "1994"
+            assert all(year in record.summary["edition"] for record in records), file.name
+
+
+def hash_with_real_files(run):
+    """Return the protocol that a run would have with the real files in place of the stand-ins."""
+    real = REAL_FILES | {name: digest for name, (_, digest) in sources()["shakespeare"].files.items()}
+    run = copy(run)  # `replace` would plan the engine again.
+    vars(run)["inputs"] = [replace(one, sha256=real.get(Path(one.path).name, one.sha256)) for one in run.inputs]
+    return hash_protocol(run)
 
 
 @pytest.mark.parametrize(("name", "patterns"), [("rare-clients", 4), ("rare-clients-fashion", 2)])
@@ -286,8 +309,10 @@ def test_saved_card_has_every_entry_and_seed(name, runs):
     assert (saved["form"], saved["not_run"], len(saved["runs"])) == ("full", {}, runs)
 
 
-def look_up(results, run):
-    return results.get(hash_protocol(run))
+def look_up(results, seen, run):
+    protocol = hash_with_real_files(run)
+    seen.add(protocol)
+    return results.get(protocol)
 
 
 @pytest.mark.usefixtures("stand_ins")

@@ -22,3 +22,10 @@ def write_heart_disease(folder):
         table = draw.integers(0, 5, (count + 1, 14)).astype(str)
         table[0, 4] = table[::2, 11] = "?"
         np.savetxt(folder / f"processed.{name}.data", table, "%s", ",")
+
+
+def write_complete_works(path):
+    """Write a play in the layout of Shakespeare's Complete Works of 1994, with 120 roles of 15 lines."""
+    speech = "To be,  or not to be, that is\r\n" + "    the question that I put to you\r\n" * 14
+    play = "".join(f"  {first}{second}. {speech}" for first in "ABCDEFGHIJ" for second in "ABCDEFGHIJKL")
+    path.write_bytes(f"SONNETS\r\nby William Shakespeare\r\nA PLAY\r\nby William Shakespeare\r\n{play}".encode())
