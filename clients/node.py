@@ -285,7 +285,9 @@ class PreparedTrainingTask:
         # In a buffered step, the same clients can train several times.
         keeps_lanes = self.task.is_trial and self.hooks.start_rounds is None and self.node.store.states is None
         kernel = self.node.trainer.kernel_choice.sums
-        sums = RunningSums(self.hooks, kernel.add_rows, kernel.multiply_rows, kernel.multiply_and_square)
+        sums = RunningSums(
+            self.hooks, kernel.add_rows, kernel.multiply_rows, kernel.multiply_and_square, kernel.add_lane
+        )
         return ReplyParts(self.task, sums, self.delivery, [] if keeps_lanes else None)
 
     def add_next_lanes(self, count: int) -> None:

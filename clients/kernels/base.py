@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.aggregation_requests import (
+    AddLane,
     AddRows,
     MultiplyAndSquare,
     MultiplyRows,
@@ -95,11 +96,13 @@ class Float64Sums:
     add_rows : adds weighted updates to a total, as `add_weighted_rows` does.
     multiply_rows : returns the inner product of each pair of rows.
     multiply_and_square : also returns the squared norms of the second rows, if one pass can give both.
+    add_lane : adds a lane to several requested sums at once, and returns the new totals of those that it can serve.
     """
 
     add_rows: AddRows = add_weighted_rows
     multiply_rows: MultiplyRows = compute_inner_products
     multiply_and_square: MultiplyAndSquare | None = None
+    add_lane: AddLane | None = None
 
 
 class Kernel(Protocol):

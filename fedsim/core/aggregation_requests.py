@@ -682,6 +682,7 @@ SumRequest = LinearSum | Dot | ClientRows | ClientDots
 """A request that a strategy can make."""
 NodeRequest = SumRequest | StoredUpdatesRequest | SquaredNorms
 """A request that a node can receive."""
+AddLane = Callable[[Mapping[str, NodeRequest], Mapping[str, Total], ClientBatchVectors], Mapping[str, Total]]
 
 
 def deserialize_sum_request(options: Sequence[Any], coefficients: Iterator[Vector]) -> NodeRequest:

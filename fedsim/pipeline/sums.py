@@ -9,6 +9,7 @@ import numpy as np
 
 from fedsim.core.aggregation_requests import (
     ROUNDING_ERROR_PREFIX,
+    AddLane,
     AddRows,
     ClientBatchVectors,
     LinearSum,
@@ -37,7 +38,9 @@ class RunningSums:
         add_rows: AddRows | None = None,
         multiply_rows: MultiplyRows | None = None,
         multiply_and_square: MultiplyAndSquare | None = None,
+        add_lane: AddLane | None = None,
     ) -> None:
+        self._add_lane = add_lane
         self._add_rows = add_rows
         self._multiply_rows = multiply_rows
         self._multiply_and_square = multiply_and_square
@@ -85,7 +88,11 @@ class RunningSums:
             squares,
             self._multiply_and_square,
         )
+        added = self._add_lane(task.sums, self._totals, all_terms) if self._add_lane and not run.sum_filters else {}
+        self._totals.update(added)
         for name, request in task.sums.items():
+            if name in added:
+                continue
             terms = all_terms
             for select in run.sum_filters:
                 terms = select(request, terms)

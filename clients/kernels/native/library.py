@@ -41,6 +41,7 @@ def _open() -> ctypes.CDLL | str:
     library.fedsim_multiply_rows.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64] * 2
     library.fedsim_multiply_and_square.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64] * 2
     library.fedsim_add_rows.argtypes = [ctypes.c_void_p] * 4 + [ctypes.c_int64] * 2
+    library.fedsim_add_lane.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_int64, ctypes.c_void_p]
     library.fedsim_sum_rows.argtypes = [ctypes.c_void_p] * 5 + [ctypes.c_int64] * 2
     library.fedsim_weighted_sums.argtypes = [ctypes.c_void_p] * 3 + [ctypes.c_int64] * 3
     return library

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from ctypes import c_double, c_void_p
+from struct import Struct
 from typing import Any
 
 import numpy as np
@@ -13,12 +14,25 @@ from fedsim.clients.kernels.base import Float64Sums
 from fedsim.clients.kernels.native.arrays import FLOAT32, FLOAT64, Floats, as_floats, get_address
 from fedsim.clients.kernels.native.library import load_library
 from fedsim.clients.lasting_rows import is_long, try_to_keep
-from fedsim.core.aggregation_requests import Total, Vector, add_weighted_rows, compute_inner_products
+from fedsim.core.aggregation_requests import (
+    DELTA,
+    ClientBatchVectors,
+    LinearSum,
+    NodeRequest,
+    SquaredNorms,
+    Total,
+    Vector,
+    add_weighted_rows,
+    compute_inner_products,
+)
 from fedsim.core.sum_memory import allocate_sum
 from fedsim.core.unfinished_sums import DeferredSum
 
 MAX_WAITING_ROWS = 4
 """One pass over a sum adds so many lasting rows. More would hold more memory, and save little time."""
+# These mirror `LaneRows` and `LaneSum` in network.h. Packing them is several times as fast as ctypes.
+_LANE_ROWS = Struct("4P3q")
+_LANE_SUM = Struct("P3q")
 
 
 class _WaitingRows(DeferredSum):
@@ -81,6 +95,58 @@ def _add_rows_now(start: Vector | None, weights: Vector, rows: Floats) -> Vector
     return total
 
 
+def add_lane(
+    requests: Mapping[str, NodeRequest], totals: Mapping[str, Total], terms: ClientBatchVectors
+) -> dict[str, Total]:
+    """Do `add_client_batch` for all plain sums of updates in one call of the library, and return their new totals."""
+    updates = terms.vectors.get(DELTA)
+    if updates is None or updates.dtype != FLOAT32 or is_long(updates.shape[1]):
+        return {}
+    count, size = updates.shape
+    owners, stored = terms.memories.get(DELTA) or (terms.clients[:0], updates[:0])
+    places = terms.positions["cohort"]
+    if stored.dtype != FLOAT32 or len(places) != count:
+        return {}
+    added = {}
+    sums = weights = b""
+    for name, request in requests.items():
+        if type(request) is SquaredNorms:
+            is_squared = True
+        elif type(request) is LinearSum and _sums_plain_updates(request, terms):
+            is_squared = False
+        else:
+            continue
+        total = totals[name]
+        if total is None:
+            total = np.empty(1) if is_squared else allocate_sum(size)
+        added[name] = total
+        address = get_address(total, 1 if is_squared else size, FLOAT64)
+        sums += _LANE_SUM.pack(address, totals[name] is None, request.stale is not None, is_squared)
+        for coefficients in request.coefficients:
+            weights += np.asarray(coefficients[places], FLOAT64).reshape(count).tobytes()
+    if added:
+        squares = multiply_rows(updates, updates) if terms.squares is None else terms.squares
+        updates, stored = as_floats(updates), as_floats(stored)
+        known = len(owners)
+        rows = _LANE_ROWS.pack(
+            get_address(updates, count * size),
+            get_address(squares, count, FLOAT64),
+            get_address(stored, known * size) if known else 0,
+            get_address(owners, known, np.int64) if known else 0,
+            count,
+            known,
+            size,
+        )
+        load_library().fedsim_add_lane(rows, sums, len(added), weights)
+    return added
+
+
+def _sums_plain_updates(request: LinearSum, terms: ClientBatchVectors) -> bool:
+    if request.of != DELTA or request.over != "cohort":
+        return False
+    return not request.stored or terms.get_rounded(DELTA) is terms.vectors[DELTA]
+
+
 def write_weighted_sum(vectors: Sequence[Floats], weights: Vector, total: Vector) -> None:
     """Overwrite `total` with the weighted sum of separate vectors, added in turn."""
     count, size = len(vectors), len(total)
@@ -122,4 +188,4 @@ def _locate_rows(rows: Floats) -> list[int]:
     return [first + k * rows.strides[0] for k in range(len(rows))]
 
 
-NATIVE_SUMS = Float64Sums(add_rows, multiply_rows, multiply_and_square)
+NATIVE_SUMS = Float64Sums(add_rows, multiply_rows, multiply_and_square, add_lane)

@@ -191,6 +191,21 @@ EXPORT void fedsim_take_adam_step(const Adam *adam);
 EXPORT double fedsim_sum_squares(const float *x, Index count);
 EXPORT void fedsim_multiply_rows(double *results, const float *x, const float *y, Index count, Index size);
 EXPORT void fedsim_multiply_and_square(double *results, const float *x, const float *y, Index count, Index size);
+
+typedef struct {
+    const float *updates;  /* (count, size) */
+    const double *squares; /* (count): the updates' squared norms */
+    const float *stored;   /* (num_stored, size) */
+    const Index *owners;   /* (num_stored): the clients with a stored update, ascending */
+    Index count, num_stored, size;
+} LaneRows;
+
+typedef struct {
+    double *total; /* (size), or one number if it is squared */
+    Index is_new, has_stale, is_squared;
+} LaneSum;
+
+EXPORT void fedsim_add_lane(const LaneRows *lane, const LaneSum *sums, Index num_sums, const double *weights);
 EXPORT void fedsim_add_rows(double *to, const double *from, const double *w, const float *rows, Index count,
                             Index size);
 EXPORT void fedsim_sum_rows(double *to, const double *from, const double *onto, const double *w,

@@ -72,14 +72,51 @@ void fedsim_sum_rows(double *to, const double *from, const double *onto, const d
     sum_columns(to, from, onto, w, rows, count, 0, size);
 }
 
-/* `fedsim_sum_rows` for the consecutive rows (count, size). */
-void fedsim_add_rows(double *to, const double *from, const double *w, const float *rows, Index count, Index size) {
+/* `fedsim_sum_rows` for the consecutive rows (count, size). With `places`, row r has the weight w[places[r]]. */
+static void add_rows(double *to, const double *from, const double *w, const Index *places, const float *rows,
+                     Index count, Index size) {
     enum { ROWS_PER_PASS = 16 };
     for (Index first = 0; first < most(count, 1); first += ROWS_PER_PASS) {
         const float *part[ROWS_PER_PASS] = {0};
+        double weights[ROWS_PER_PASS] = {0};
         Index taken = least(count - first, ROWS_PER_PASS);
         FOR (r, taken) part[r] = rows + (first + r) * size;
-        sum_columns(to, first ? to : from, NULL, w + first, part, taken, 0, size);
+        FOR (r, taken) weights[r] = w[places ? places[first + r] : first + r];
+        sum_columns(to, first ? to : from, NULL, weights, part, taken, 0, size);
+    }
+}
+
+void fedsim_add_rows(double *to, const double *from, const double *w, const float *rows, Index count, Index size) {
+    add_rows(to, from, w, NULL, rows, count, size);
+}
+
+/* total + sum_i ||fresh_i delta_i + stale_i h_i||^2, rounded as in Python's `SquaredNorms`. */
+static double add_squares(double total, const double *fresh, const double *stale, const LaneRows *lane) {
+    Index k = 0;
+    FOR (i, lane->count) {
+        double square = fresh[i] * fresh[i] * lane->squares[i];
+        if (stale && k < lane->num_stored && lane->owners[k] == i) {
+            double products[2];
+            sum_products(2, products, lane->updates + i * lane->size, lane->stored + k++ * lane->size, lane->size);
+            square += stale[i] * (2 * fresh[i] * products[0] + stale[i] * products[1]);
+        }
+        total += square;
+    }
+    return total;
+}
+
+/* Add a lane to several sums. For each in turn, `weights` has the fresh ones (count) and then any stale ones. */
+void fedsim_add_lane(const LaneRows *lane, const LaneSum *sums, Index num_sums, const double *weights) {
+    FOR (s, num_sums) {
+        double *total = sums[s].total;
+        const double *stale = sums[s].has_stale ? weights + lane->count : NULL;
+        if (sums[s].is_squared) {
+            *total = add_squares(sums[s].is_new ? 0 : *total, weights, stale, lane);
+        } else {
+            add_rows(total, sums[s].is_new ? NULL : total, weights, NULL, lane->updates, lane->count, lane->size);
+            if (stale) add_rows(total, total, stale, lane->owners, lane->stored, lane->num_stored, lane->size);
+        }
+        weights += (stale ? 2 : 1) * lane->count;
     }
 }
 
