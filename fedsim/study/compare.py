@@ -281,13 +281,21 @@ def run_comparison(
     study: ComparisonPlan, runner: StudyRunner, last: int, extra_metrics: Sequence[str], on_result: RunCallback | None
 ) -> dict[str, Comparison]:
     """Tune and run the entries, and return the comparison in each setting by its label."""
-    scenario, parts, folder = study.scenario, study.parts, runner.folder
+    parts = study.parts
     predicted = study.predict_runs(lambda _: None, last)
     if any(part.grid is not None and part.grid.request.budget for part in parts):
         runner = runner.expecting(predicted)
     runner.announce(predicted)
     with WorkerPool() as pool:
-        _tune(parts, replace(runner, pool=pool), last, on_result)
+        runner = replace(runner, pool=pool)
+        _tune(parts, runner, last, on_result)
+        return _run_seeds(study, runner, last, extra_metrics, on_result)
+
+
+def _run_seeds(
+    study: ComparisonPlan, runner: StudyRunner, last: int, extra_metrics: Sequence[str], on_result: RunCallback | None
+) -> dict[str, Comparison]:
+    scenario, parts, folder = study.scenario, study.parts, runner.folder
     plan = [(part, label, run) for part in parts for label, run in part.plan_runs(study.seeds)]
     runs = [run for _, _, run in plan]
     styles: dict[str, int] = {}

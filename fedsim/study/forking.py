@@ -64,13 +64,14 @@ def _stop_fork_server() -> None:
 
 
 @contextmanager
-def prestart_fork_server(seeds: str, requested: int | None) -> Iterator[None]:
+def prestart_fork_server(seeds: str | None, requested: int | None) -> Iterator[None]:
     """Start the helper process that forks a study's workers, so that it is ready by the time the scenario has loaded.
 
-    The helper starts only if the study has enough seeds to need workers. It is stopped if the `with` block raises an
+    The helper does not start if `--seeds` asks for too few to need workers. It is stopped if the `with` block raises an
     exception, for example because the scenario is invalid.
     """
-    early = os.getpid() not in _servers and seeds.isdecimal() and int(seeds) >= MIN_SEEDS_FOR_PRESTART
+    may_be_large = seeds is None or (seeds.isdecimal() and int(seeds) >= MIN_SEEDS_FOR_PRESTART)
+    early = os.getpid() not in _servers and may_be_large
     if early and count_worker_processes(requested, MIN_ROUNDS_FOR_WORKERS, trains_in_process=True) > 1:
         start_fork_server()
     try:

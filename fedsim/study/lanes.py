@@ -108,15 +108,18 @@ def group_runs_for_batching(
     for index, key in enumerate(keys):
         compatible.setdefault((index,) if key is None else key, []).append(index)
     groups: list[tuple[int, ...]] = []
+    # Runs that cannot be batched tend to be slower. They start first, and smaller batches then even out the load.
+    fills_gaps = count > 1 and None in keys
     for indices in compatible.values():
         # Keep runs with the same seed together, so that their data is loaded once.
         indices.sort(key=lambda index: (scenarios[index].seed, index))
         # These compatible runs are divided among this many processes.
-        num_processes = min(count, ceil(GROUPS_PER_PROCESS * count * len(indices) / len(scenarios)))
+        share = ceil(GROUPS_PER_PROCESS * count * len(indices) / len(scenarios))
+        num_processes = share if fills_gaps else min(count, share)
         parts = min(len(indices), num_processes * ceil(len(indices) / (max_group_size * num_processes)))
         cuts = [round(part * len(indices) / parts) for part in range(parts + 1)]
         groups += [tuple(indices[first:last]) for first, last in pairwise(cuts)]
-    groups.sort(key=lambda group: group[0])
+    groups.sort(key=lambda group: (fills_gaps and keys[group[0]] is not None, group[0]))
     return RunBatchingPlan(tuple(groups), max(1, min(count, len(groups))))
 
 

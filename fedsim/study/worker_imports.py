@@ -6,7 +6,3 @@ with exempting_objects_from_gc():
     import fedsim.engine.run.run
     import fedsim.study.batched_runs
     import fedsim.study.workers  # noqa: F401
-    from fedsim.scenario import Scenario
-    from fedsim.scenario.config_types import map_option_names_to_dotted_keys
-
-    map_option_names_to_dotted_keys(Scenario)  # Load all component catalogs once, instead of once in each worker.

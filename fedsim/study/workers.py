@@ -91,7 +91,7 @@ def run_in_workers(
     parallel : the number of worker processes.
     signals : the handler for Ctrl-C and SIGTERM. After such a signal, all workers end and Stopped is raised.
     on_result : called with each run's index and result.
-    preload : modules to import for later use while this process waits for the workers.
+    preload : modules to import for later use while the workers start.
     gpus : values of CUDA_VISIBLE_DEVICES, which are assigned to the workers in turn.
     pool : the workers to use and to leave running. By default, they end with this call.
     """
@@ -100,9 +100,12 @@ def run_in_workers(
     with WorkerPool() as own:
         workers = (pool or own).get_workers(min(parallel, len(groups)), signals, hosts, gpus)
         with signals.install_handlers():
+            # The first worker must wait for the fork server's imports anyway.
+            with signals.defer_signals():
+                start_fork_server()
+            _import_modules(preload, signals)
             for worker in workers:
                 worker.send_jobs(waiting.popleft())
-            _import_modules(preload, signals)
             while any(worker.is_busy for worker in workers):
                 for worker in _wait_for_worker(workers):
                     with signals.defer_signals():  # An interrupt must not lose finished results.

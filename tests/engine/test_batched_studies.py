@@ -180,6 +180,12 @@ def test_groups_are_balanced_over_processes(kinds: tuple[int, ...], parallel: in
     assert (found.num_processes, [len(group) for group in found.groups]) == (parallel, sizes)
 
 
+def test_a_run_that_cannot_be_batched_starts_first() -> None:
+    scenarios = [from_dict(SCENARIO)] * 10 + [from_dict(SCENARIO | {"client": {"local_steps": 1, "lane": 1}})]
+    first, *batches = group_runs_for_batching(scenarios, 2).groups
+    assert (first, len(batches), sum(batches, ())) == ((10,), 6, tuple(range(10)))
+
+
 def test_runs_beyond_memory_budget_wait_for_earlier_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     living, counts, begin = WeakSet[Trainer](), list[int](), Node.begin_task
 

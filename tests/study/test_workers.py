@@ -70,9 +70,16 @@ def test_a_search_starts_its_workers_once_and_ends_them(tmp_path, monkeypatch, q
 
 @pytest.mark.parametrize(
     ("seeds", "parallel", "cores", "early"),
-    [("20", None, 2, True), ("20", 1, 2, False), ("20", None, 1, False), ("3", None, 2, False), ("x", 2, 2, False)],
+    [
+        (None, None, 2, True),
+        ("20", None, 2, True),
+        ("20", 1, 2, False),
+        ("20", None, 1, False),
+        ("3", None, 2, False),
+        ("x", 2, 2, False),
+    ],
 )
-def test_fork_server_starts_early_only_for_many_seeds(
+def test_fork_server_starts_early_unless_the_study_is_known_to_be_small(
     seeds: str, parallel: int | None, cores: int, early: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[bool] = []

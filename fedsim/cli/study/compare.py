@@ -116,9 +116,9 @@ def compare(
     fedsim compare mine.yaml --strategies fedavg,fedstale:beta=0.5 --seeds 3 --set rounds=20
     """
     from fedsim.study import forking
-    from fedsim.study.seeds import DEFAULT_SEEDS, choose_seeds, parse_seeds
+    from fedsim.study.seeds import choose_seeds, parse_seeds
 
-    with forking.prestart_fork_server(seeds or str(DEFAULT_SEEDS), parallel):
+    with forking.prestart_fork_server(seeds, parallel):
         from fedsim.study.personalization_variants import add_personalization_variants
         from fedsim.study.strategy_lists import append_scenario_variants, load_scenario_with_strategies
 

@@ -65,9 +65,9 @@ def explain(
     fedsim explain mine.yaml --strategies fedavg,fedvarp --seeds 2 --set rounds=10
     """
     from fedsim.study import forking
-    from fedsim.study.seeds import DEFAULT_SEEDS, choose_seeds, parse_seeds
+    from fedsim.study.seeds import choose_seeds, parse_seeds
 
-    with forking.prestart_fork_server(seeds or str(DEFAULT_SEEDS), parallel):
+    with forking.prestart_fork_server(seeds, parallel):
         from fedsim.study.strategy_lists import load_scenario_with_strategies
 
         loaded = load_scenario_with_strategies(scenario, strategies, collect_scenario_overrides(set_, device))
