@@ -66,7 +66,7 @@ from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.state_serialization import SAVED_AS
-from fedsim.graphs.graph import Graph, has_one_way_edge
+from fedsim.graphs.graph import Graph, has_one_way_edge, mark_clients
 from fedsim.graphs.plugin import GossipTopology
 from fedsim.graphs.sampled import Sampled, TopologyAmongPresent
 from fedsim.graphs.topology import EdgeList, OnePeerExponential, Ring, has_directed_edges
@@ -348,9 +348,10 @@ class Gossip(TracksExplicitKeys, PeerRule):
         `client_weights` (N,) are proportional to a_i, or to a_i w_i with `balance`. By default they are equal.
         """
         graph = find_graph(self, world, round, present if state.sampled_among is None else state.sampled_among)
-        sending = np.isin(graph.senders, trained)
+        has_trained = mark_clients(trained, world.num_clients)
+        sending = has_trained[graph.senders]
         if self.asynchronous is None:
-            sending &= np.isin(graph.receivers, trained)  # in synchronous rounds, only clients that trained merge
+            sending &= has_trained[graph.receivers]  # in synchronous rounds, only clients that trained merge
         # Degrees count only the actual senders, which keeps Metropolis-Hastings doubly stochastic.
         graph = graph.select_edges(sending)
         live = exchange.drop_edges(graph, self.edge_drop_fraction, world.seed, round)

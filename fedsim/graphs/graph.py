@@ -71,6 +71,13 @@ class Graph:
         return int(nx.number_connected_components(graph))
 
 
+def mark_clients(clients: Ids, num_clients: int) -> npt.NDArray[np.bool_]:
+    """Return the mask (N,) of some clients. Indexing it is several times as fast as `np.isin`."""
+    mask = np.zeros(num_clients, bool)
+    mask[np.asarray(clients, np.int64)] = True
+    return mask
+
+
 def has_one_way_edge(graph: Graph) -> bool:
     """Return whether an arc lacks its reverse."""
     count = graph.num_clients

@@ -7,6 +7,7 @@ from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import Any
 
+from fedsim.core.config.serialization import PLAIN_TYPES
 from fedsim.core.errors import CapacityError, ScenarioError
 from fedsim.plugins.errors import locate_error_in_user_code, wrap_user_error
 from fedsim.plugins.extension_point import PluginConfig
@@ -37,8 +38,8 @@ def _find_plugin_configs(config: Any, key: tuple[str, ...]) -> Iterator[tuple[st
         yield ".".join((*key, config.key)), config
     if is_dataclass(config) and not isinstance(config, type):
         for field in fields(config):
-            if not field.metadata.get("internal"):
-                yield from _find_plugin_configs(getattr(config, field.name), (*key, field.name))
+            if not field.metadata.get("internal") and type(value := getattr(config, field.name)) not in PLAIN_TYPES:
+                yield from _find_plugin_configs(value, (*key, field.name))
     elif isinstance(config, Mapping):
         for name, value in config.items():
             yield from _find_plugin_configs(value, (*key, str(name)))

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedsim.core.contracts import Ids
-from fedsim.graphs.graph import Graph
+from fedsim.graphs.graph import Graph, mark_clients
 from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix
 
 
@@ -25,7 +25,7 @@ class ModelAges:
     def choose_pulls(self, live: Graph) -> Graph:
         """Return the edge to each returning client from its oldest neighbor, if that one's model is older."""
         is_older = self.ages[live.senders] > self.ages[live.receivers]
-        offers = live.select_edges(is_older & ~np.isin(live.receivers, self.trained))
+        offers = live.select_edges(is_older & ~mark_clients(self.trained, live.num_clients)[live.receivers])
         best_first = np.lexsort((offers.senders, -self.ages[offers.senders]))
         receivers, first = np.unique(offers.receivers[best_first], return_index=True)
         return Graph(live.num_clients, receivers, offers.senders[best_first][first])

@@ -12,7 +12,7 @@ import numpy as np
 from fedsim.compat.name_clashes import read_option
 from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
-from fedsim.graphs.graph import Graph
+from fedsim.graphs.graph import Graph, mark_clients
 from fedsim.graphs.sampled import TopologyAmongPresent
 from fedsim.strategies.gossip import Gossip, GossipState, find_graph
 from fedsim.strategies.participation_intervals import update_interval_estimator
@@ -44,7 +44,8 @@ def plan_round(rule: Gossip, state: GossipState, world: EnvironmentInfo, round: 
     pulls = Graph.empty(world.num_clients)
     if state.ages is not None:
         graph = find_graph(rule, world, round, present)
-        graph = graph.select_edges(np.isin(graph.senders, present) & np.isin(graph.receivers, training))
+        is_present, trains = (mark_clients(clients, world.num_clients) for clients in (present, training))
+        graph = graph.select_edges(is_present[graph.senders] & trains[graph.receivers])
         pulls = state.ages.choose_pulls(drop_edges(graph, rule.edge_drop_fraction, world.seed, round))
     return RoundPlan(round, state, present, training, pulls)
 
@@ -53,7 +54,8 @@ def plan_merge(
     rule: Gossip, plan: RoundPlan, world: EnvironmentInfo, trained: Ids, client_weights: Vector | None = None
 ) -> tuple[GossipState, GossipExchangeResult]:
     """Return the next state and what each client merges. A client that failed to train neither sends nor merges."""
-    present = np.setdiff1d(plan.present, np.setdiff1d(plan.training, trained))
+    has_failed = mark_clients(plan.training, world.num_clients) & ~mark_clients(trained, world.num_clients)
+    present = np.flatnonzero(mark_clients(plan.present, world.num_clients) & ~has_failed)
     intervals = plan.state.balance_intervals
     if intervals is not None:
         client_weights = intervals.weight if client_weights is None else client_weights * intervals.weight

@@ -183,6 +183,8 @@ def iterate_input_files(
     key : the location of the section in the scenario, such as `("data",)`.
     annotation : the declared type of the section.
     """
+    if config is None or type(config) in (bool, int, float):
+        return
     if is_dataclass(config) and not isinstance(config, type):
         listed: Mapping[str, Mapping[str, Path]] = config.inputs(folder) if hasattr(config, "inputs") else {}
         for config_field in fields(config):

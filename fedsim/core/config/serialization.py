@@ -25,6 +25,10 @@ class NamedSections(OrderedDict[str, Any]):
     """
 
 
+PLAIN_TYPES = frozenset({type(None), bool, int, float, str})
+"""Most values of a config have one of these types, so a walk over it tests for them first."""
+
+
 def serialize_config_value(value: Any, *, later: bool = True, preset: bool = True) -> Any:
     """Convert a config object to nested dicts, lists and scalars, for saving it as JSON or YAML.
 
@@ -34,6 +38,8 @@ def serialize_config_value(value: Any, *, later: bool = True, preset: bool = Tru
     later : if False, omit options that were added in a later release of fedsim and still have their default value.
     preset : if False, omit options that equal the selected preset, a named set of values such as a paper's settings.
     """
+    if type(value) in PLAIN_TYPES:
+        return value
     if is_dataclass(value) and not isinstance(value, type):
         fields_by_name = {f.name: f for f in fields(value)}
         return {
