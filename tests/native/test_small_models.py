@@ -7,7 +7,7 @@ import pytest
 
 from fedsim.clients import batches
 from fedsim.clients.kernels.lanes.batching import MultiLaneTrainer
-from fedsim.clients.kernels.native import network
+from fedsim.clients.kernels.native import network, sums
 from fedsim.clients.kernels.native.batches import draw_lane_batches
 from fedsim.clients.kernels.native.examples import Dataset
 from fedsim.clients.kernels.native.sums import add_rows
@@ -16,6 +16,7 @@ from fedsim.clients.kernels.tracing.tracer import get_known_table, trace_table
 from fedsim.clients.node import Node, collect_lanes_to_train_together, finish_training_tasks
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, Task, TrainingAdjustments
+from fedsim.core.aggregation_requests import ClientBatchVectors, LinearSum, SquaredNorms
 from fedsim.core.behaviors import Behaviors
 from fedsim.engine.experiment import build_experiment
 from fedsim.models.linear import Linear
@@ -41,6 +42,8 @@ def create_trainer(data=None, **options):
         ({"personal": {"method": "ditto"}}, "native"),
         ({"personal": {"method": "apfl"}}, "stack"),
         ({"strategy": {"name": "fedavg", "correction": {"name": "fedhyper", "form": "cl"}}}, "stack"),
+        ({"participation": {"kind": "full", "select": {"how": "oort", "size": 2}}}, "stack"),
+        ({"participation": {"kind": "full", "select": {"how": "oort", "size": 99}}}, "native"),
         ({"strategy": "fedsam"}, "stack"),
         ({"client": {"optimizer": "adam"}}, "stack"),
         ({"client": {"batch_size": 257}}, "stack"),
@@ -152,3 +155,27 @@ def test_a_sum_adds_its_rows_in_turn(count):
     weights, rows = r.normal(size=count), r.normal(size=(count, 37)).astype(np.float32)
     expected = np.einsum("i,ij->j", np.tile(weights, 2), np.vstack([rows, rows]))
     assert add_rows(add_rows(None, weights, rows), weights, rows).tobytes() == expected.tobytes()
+
+
+@pytest.mark.parametrize("share_stored", [0, 0.6, 1])
+def test_one_call_adds_a_lane_as_each_request_does(share_stored):
+    r = np.random.default_rng(1)
+    fresh, stale = r.normal(size=(2, 40))
+    served = {
+        "plain": LinearSum(fresh),
+        "squares": SquaredNorms(fresh, stale),
+        "stale": LinearSum(stale, fresh),
+        "fresh squares": SquaredNorms(stale),
+    }
+    others = {"rounded": LinearSum(fresh, stored=True), "control": LinearSum(fresh, of="control")}
+    found, expected = dict.fromkeys(served | others), dict.fromkeys(served)
+    for places in np.split(np.delete(np.arange(40), 7), [35, 36]):
+        owners = np.flatnonzero(r.random(len(places)) < share_stored)
+        updates, stored = (r.standard_normal((len(rows), 37), np.float32) for rows in (places, owners))
+        vectors = {"cohort": places}, {"delta": updates}, {"delta": (owners, stored)}, {"delta": updates.round()}.get
+        terms = ClientBatchVectors(*vectors, places, add_rows, sums.multiply_rows, None, sums.multiply_and_square)
+        found |= sums.add_lane(others | served, found, terms)
+        for name, request in served.items():
+            expected[name] = request.add_client_batch(expected[name], terms)
+            assert found[name].tobytes() == expected[name].tobytes(), name
+    assert [found[name] for name in others] == [None, None]

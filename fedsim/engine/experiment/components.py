@@ -79,15 +79,17 @@ from fedsim.scenario import Scenario
 from fedsim.scenario.sections import get_requested_device, requires_deterministic_gpu_kernels
 from fedsim.server import privacy
 from fedsim.server.base import ServerStrategy
-from fedsim.server.gossip import GossipStrategy
 from fedsim.server.model import ServerModel
-from fedsim.server.probe import BiasVarianceProbe
 from fedsim.server.sampling_variance import EstimateSamplingVariance
 from fedsim.server.steps import AggregationStep
 from fedsim.strategies.gossip import Gossip
 from fedsim.strategies.peers.shares import explain_missing_shares
 from fedsim.strategies.stock import StockFlowerStrategy
 from fedsim.task import LearningTask
+
+if TYPE_CHECKING:
+    from fedsim.server.gossip import GossipStrategy
+    from fedsim.server.probe import BiasVarianceProbe
 
 
 @dataclass(frozen=True)
@@ -211,7 +213,7 @@ class Experiment:
 
     def _choose_client_work(self) -> LocalTrainingConfig:
         return client_side.choose_kernels(
-            self.scenario, self.local_training, self.device, is_new=self.first_format is None
+            self.scenario, self.local_training, self.device, self.data.num_clients, is_new=self.first_format is None
         )
 
     @cached_property
@@ -555,6 +557,8 @@ class Experiment:
         if self.scenario.probe is None:
             return None
         arrivals = None if self.scenario.buffered_server is None else self.arrival_schedule
+        from fedsim.server.probe import BiasVarianceProbe
+
         return BiasVarianceProbe(
             self.scenario,
             self.environment_info,
