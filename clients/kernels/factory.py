@@ -25,8 +25,6 @@ from fedsim.clients.kernels.data_loading import create_example_source
 from fedsim.clients.kernels.kernel_selection import KernelChoice, choose_convolution_kernel, choose_kernel
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
 from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper
-from fedsim.clients.kernels.lanes.stateful import StatefulLaneKernel, StatefulLaneModel, StatefulStepper
-from fedsim.clients.kernels.lanes.stateful_check import choose_stateful_lanes
 from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
 from fedsim.clients.kernels.native import library, selection
 from fedsim.clients.kernels.native.kernel import NativeKernel
@@ -120,6 +118,8 @@ class KernelFactory:
         if is_standard and self.device.type == "cpu" and self.work.rules.extended_convnets:
             return choice
         if self.device.type == "cuda" and check is not None and check.is_stateful:
+            from fedsim.clients.kernels.lanes.stateful_check import choose_stateful_lanes
+
             choice = choose_stateful_lanes(choice, config, self.work, module, loss, *sample)
         return self._create_check(*sample).verify_kernel_or_choose_slower(choice)
 
@@ -178,6 +178,8 @@ class KernelFactory:
         common = (self.layout, data, work, self.seed, self.device)
         norm_layers = check.running_stats_layers
         if choice.layers is not None:
+            from fedsim.clients.kernels.lanes.stateful import StatefulLaneKernel, StatefulLaneModel, StatefulStepper
+
             model = StatefulLaneModel(module, self.loss, choice.layers, needs_two_examples=bool(norm_layers))
             lanes = LaneKernel(StatefulStepper(model), *common)
             sequential = self.build(KernelChoice("sequential", 1, choice.reason), data, work)

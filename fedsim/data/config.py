@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from annotated_types import Ge, Le
 
 from fedsim.core import ScenarioError
-from fedsim.data.sources import Source, get_catalog
+
+if TYPE_CHECKING:
+    from fedsim.data.sources import Source
 
 SplitSeed = Annotated[int, Ge(0), Le(2**63 - 1)] | None
 
@@ -30,12 +32,16 @@ class DownloadedDataset(DatasetConfig):
 
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the dataset has not been downloaded."""
+        from fedsim.data.sources import get_catalog
+
         source = get_catalog()[self.dataset]
         if not source.is_downloaded:
             yield "dataset", source.describe_missing_download()
 
     def _require_download(self) -> Source:
         """Return the dataset's entry in the download cache. Raise ScenarioError if it has not been downloaded."""
+        from fedsim.data.sources import get_catalog
+
         source = get_catalog()[self.dataset]
         if not source.is_downloaded:
             raise ScenarioError(f"data.dataset: {source.describe_missing_download()}")

@@ -18,9 +18,11 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.graphs.edge_list import read_edges
 from fedsim.graphs.graph import Graph, Problems, Topology, build_directed_graph, build_undirected_graph, from_networkx
-from fedsim.graphs.listed_edges import ListedEdges, read_listed_edges
 from fedsim.graphs.sampled import Sampled
 from fedsim.tabular.decoding import read_bytes
+
+if TYPE_CHECKING:
+    from fedsim.graphs.listed_edges import ListedEdges
 
 Count = Annotated[int, Ge(1)]
 Probability = Annotated[float, Ge(0), Le(1)]
@@ -305,6 +307,8 @@ def list_edges(topology: EdgeList, world: EnvironmentInfo) -> ListedEdges:
 
 @lru_cache(maxsize=8)
 def _read_edges(topology: EdgeList, count: int, names: ClientNames, folder: str, input_hash: str) -> ListedEdges:
+    from fedsim.graphs.listed_edges import ListedEdges, read_listed_edges
+
     if topology.path is None:
         pairs = np.array(topology.pairs or (), np.int64).reshape(-1, 2)
         return ListedEdges.create(count, pairs, bool(topology.directed))

@@ -20,6 +20,7 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, TypeGuard, Union, get_args, get_origin, get_type_hints
 from weakref import WeakKeyDictionary
 
+from fedsim.core.config.catalog import LazyClasses
 from fedsim.core.config.class_cache import cache_per_class
 from fedsim.core.config.explicit_keys import get_presets
 from fedsim.core.config.serialization import NamedSections
@@ -193,7 +194,7 @@ def get_values_allowed_by_annotation(annotation: Any) -> ValuesAllowedForKey:
             expander = one_of.expand_shorthand or partial(_expand_shorthand_to_mapping, tagged.key)
             return ValuesAllowedForKey(
                 tagged.key,
-                tagged.get_config_classes(inner),
+                _get_classes(tagged, inner),
                 extension_point=_get_plugin_extension_point(one_of),
                 name_expander=expander,
                 default_tag=default_tag or one_of.default_tag,
@@ -215,6 +216,12 @@ def get_values_allowed_by_annotation(annotation: Any) -> ValuesAllowedForKey:
     if isinstance(annotation, type) and is_dataclass(annotation):
         return ValuesAllowedForKey(None, {"": annotation})
     return ValuesAllowedForKey(leaf_type=annotation)
+
+
+def _get_classes(tagged: TaggedConfigUnion, base: Any) -> Mapping[str, type]:
+    if not isinstance(tagged, OneOf):
+        return tagged.get_config_classes(base)
+    return LazyClasses(tagged.get_catalog, tagged.key, tagged.packages, object if base is Any else base)
 
 
 def _expand_shorthand_to_mapping(key: str, name: str) -> Mapping[str, Any]:

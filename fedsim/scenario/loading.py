@@ -27,7 +27,7 @@ from fedsim.scenario.across import Choice, parse_axes
 from fedsim.scenario.changes import record_removal
 from fedsim.scenario.checks import compare_entries, search_space
 from fedsim.scenario.checks.consistency import check_sections_are_compatible
-from fedsim.scenario.config_types import get_config_keys, map_option_names_to_dotted_keys
+from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.default_nodes import fill_gpu_nodes, unset_gpu_nodes
 from fedsim.scenario.error_messages import did_you_mean, escape_control_characters, format_value
 from fedsim.scenario.group_names import find_null_groups, suggest_group_names
@@ -337,7 +337,7 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
         raise ScenarioError(_sort_errors_by_location(raw.problems, raw.file))
     report = ValidationContext(
         list(raw.problems),
-        map_option_names_to_dotted_keys(Scenario),
+        Scenario,
         get_folder_for_relative_paths(raw.tree, raw.folder),
     )
     full_tree, unset_variables = expand_paths(expand_weights_path(raw.tree, report.folder), raw.folder)

@@ -13,7 +13,6 @@ from fedsim.core.behaviors import CHANGES
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.data import Partitioned
 from fedsim.data.client_naming import get_client_names, predict_client_names
-from fedsim.data.images.image_folder import ImageFolder
 from fedsim.data.npz import Npz
 from fedsim.data.partitions.indices import find_indices
 from fedsim.data.plugin import CustomData
@@ -93,6 +92,8 @@ def classified_masks(scenario: Scenario) -> bool:
     """Return whether folders of images and masks were taken for two classes."""
     _, after = CHANGES["detects_mask_folders"].formats
     with loading_saved_scenario(first_format=after):
+        from fedsim.data.images.image_folder import ImageFolder
+
         return isinstance(scenario.data, ImageFolder) and scenario.data.has_masks(scenario.folder)
 
 

@@ -18,7 +18,6 @@ from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.reference import PythonObjectInScenario
 from fedsim.scenario.config_types import get_config_keys, get_option_type, get_values_allowed_by_annotation
 from fedsim.scenario.error_messages import format_value
-from fedsim.scenario.inherited_partition import lacks_labels_for_partition
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.tree_walking import (
     get_type_at_dotted_key,
@@ -189,6 +188,8 @@ def _keep_split(
         )
         # A reference is not resolved yet.
         count = sum("${" not in problem.message for problem in report.problems)
+        from fedsim.scenario.inherited_partition import lacks_labels_for_partition
+
         return count + lacks_labels_for_partition(data, folder)
 
     choices: list[tuple[str, ...]] = [(), ("clients",)]

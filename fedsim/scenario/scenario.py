@@ -133,9 +133,17 @@ class Scenario:
     """The seed from which every random draw of the run is derived."""
     rounds: Annotated[int, Ge(1), Le(10**9)]
     """The number of training rounds."""
-    data: Annotated[Any, OneOf("dataset", data.get_catalog, data_plugin.EXTENSION_POINT)]
+    data: Annotated[
+        Any,
+        OneOf(
+            "dataset",
+            data.get_catalog,
+            data_plugin.EXTENSION_POINT,
+            packages=("fedsim.data", "fedsim.data.fetched", "fedsim.data.images"),
+        ),
+    ]
     """The dataset and its partition over the clients."""
-    model: Annotated[Any, OneOf("name", models.get_catalog, model_plugin.EXTENSION_POINT)]
+    model: Annotated[Any, OneOf("name", models.get_catalog, model_plugin.EXTENSION_POINT, packages=("fedsim.models",))]
     """The model that the clients train."""
     client: LocalTrainingConfig = field(default_factory=LocalTrainingConfig)
     """Local training: what each participating client does in a round."""

@@ -18,7 +18,9 @@ from fedsim.core.contracts import MemoryOf
 from fedsim.core.evaluation_hooks import AnyEvaluationHook
 from fedsim.strategies import plugin as strategy_plugin
 
-AnyStrategy = Annotated[Any, OneOf("name", strategies.get_catalog, strategy_plugin.EXTENSION_POINT)]
+AnyStrategy = Annotated[
+    Any, OneOf("name", strategies.get_catalog, strategy_plugin.EXTENSION_POINT, packages=("fedsim.strategies",))
+]
 """The type of a strategy config. Concrete strategies have a `name` field, which the abstract `Rule` lacks."""
 
 DEFAULT_NODES = 4

@@ -30,6 +30,7 @@ from fedsim.scenario.config_types import (
     get_config_keys,
     get_keys_under_preset,
     get_values_allowed_by_annotation,
+    map_option_names_to_dotted_keys,
 )
 from fedsim.scenario.count_limits import check_count_limits
 from fedsim.scenario.error_messages import (
@@ -71,17 +72,22 @@ class ValidationContext:
 
     Attributes
     ----------
-    usual_key_paths : for each key, its usual dotted location, to suggest when the key appears in the wrong section.
+    root : the config class whose sections are suggested for a key that stands in the wrong one.
     folder : the folder that relative paths are resolved against.
     compare_indices : the original indices of the strategies under `compare:`, before the variants were removed.
     """
 
     problems: list[Problem] = field(default_factory=list)
-    usual_key_paths: Mapping[str, str] = field(default_factory=dict)
+    root: type | None = None
     folder: str = "."
     compare_indices: Sequence[int] = ()
     expanded_shorthand: bool = False
     """Whether any shorthand, such as `strategy: fedavg` or a Python object, was expanded into a mapping."""
+
+    @property
+    def usual_key_paths(self) -> Mapping[str, str]:
+        """Each key's usual dotted location. This imports all components."""
+        return {} if self.root is None else map_option_names_to_dotted_keys(self.root)
 
     def restore_original_compare_index(self, path: KeyPath) -> KeyPath:
         """Correct the index of a `compare:` entry in the key path of a validation error, to match the user's file.

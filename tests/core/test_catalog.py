@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Callable, Iterator
+from importlib import import_module
 from pathlib import Path
+from pkgutil import iter_modules
 from types import ModuleType
 from typing import Any
 
@@ -16,9 +18,10 @@ from fedsim import data, models, strategies
 from fedsim.analysis.frames import load_run
 from fedsim.core import ScenarioError
 from fedsim.data import partitions
+from fedsim.data.partitions import AnyPartition, AnyPoolPartition
 from fedsim.metrics import METRICS, config, measured, registry, sinks
 from fedsim.participation import processes
-from fedsim.scenario import dump_json_schema, from_dict
+from fedsim.scenario import Scenario, config_types, dump_json_schema, from_dict
 
 pytestmark = pytest.mark.slow
 
@@ -256,3 +259,15 @@ def test_new_metric_can_stop_a_run_and_is_stored(add: Add, tmp_path: Path) -> No
 
 def test_metric_of_an_earlier_test_is_no_longer_registered() -> None:
     assert "reply_fraction" not in METRICS
+
+
+@pytest.mark.parametrize("annotation", ["data", "model", "strategy", "participation", AnyPartition, AnyPoolPartition])
+def test_a_name_finds_what_the_whole_catalog_has(annotation):
+    annotation = (
+        config_types.get_config_keys(Scenario)[annotation].annotation if isinstance(annotation, str) else annotation
+    )
+    classes = config_types.get_values_allowed_by_annotation(annotation).config_classes
+    modules = [module.name for name in classes._packages for module in iter_modules(import_module(name).__path__)]
+    assert modules
+    for name in (*modules, *classes, "", "..", "no.such"):
+        assert classes.get(name) is classes._get_catalog().get(name), name

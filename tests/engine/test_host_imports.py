@@ -78,3 +78,15 @@ fork_server.ForkServer = lambda: sys.exit("late" if "torch" in sys.modules else 
     file = Path(__file__).parents[2] / "scenarios" / "quickstart.yaml"
     done = subprocess.run([sys.executable, "-c", script, file], cwd=tmp_path, capture_output=True, text=True)
     assert done.stderr == "early\n"
+
+
+@pytest.mark.slow
+def test_the_quickstart_does_not_load_the_catalogs(tmp_path):
+    script = "import sys; from fedsim.cli import main; assert not main(sys.argv[1:]); print(*sys.modules)"
+    quickstart = Path(__file__).parents[2] / "scenarios" / "quickstart.yaml"
+    command = [sys.executable, "-c", script, "run", quickstart, "--set", "rounds=1"]
+    loaded = set(subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout.split())
+    assert {"fedsim.strategies.fedstale", "fedsim.data.digits"} <= loaded
+    unused = "strategies.fedau strategies.robust.krum attacks.alie personal.apfl compression.topk data.images.cifar"
+    unused += " data.partitions.shards models.lenet engine.gossip.loop server.probe server.lora conformance"
+    assert not loaded & {"PIL", "pandas", "scipy", "ray", *(f"fedsim.{name}" for name in unused.split())}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from functools import cache
 from importlib import import_module
@@ -28,14 +28,57 @@ def discover_config_classes(
     """
     classes: dict[str, type[Any]] = {}
     for module in iter_modules(path):
-        if module.ispkg:
-            continue
-        for _, member in getmembers(import_module(f"{package}.{module.name}"), isclass):
-            if is_dataclass(member) and accept(member):
-                tag = next((f.default for f in fields(member) if f.name == key), None)
-                if isinstance(tag, str) and tag.replace("-", "_") == module.name:
-                    classes[tag] = member
+        if not module.ispkg:
+            classes |= _read_module(package, module.name, key, accept)
     return dict(sorted(classes.items()))
+
+
+def _read_module(package: str, module: str, key: str, accept: Callable[[type], bool]) -> dict[str, type[Any]]:
+    classes: dict[str, type[Any]] = {}
+    for _, member in getmembers(import_module(f"{package}.{module}"), isclass):
+        if is_dataclass(member) and accept(member):
+            tag = next((f.default for f in fields(member) if f.name == key), None)
+            if isinstance(tag, str) and tag.replace("-", "_") == module:
+                classes[tag] = member
+    return classes
+
+
+class LazyClasses(Mapping[str, type]):
+    """A catalog that is read only to list it, or to look up a name that is not that of a module in `packages`.
+
+    Every subclass of `base` in those packages must belong to the catalog.
+    """
+
+    def __init__(
+        self, get_catalog: Callable[[], Mapping[str, type]], key: str, packages: Iterable[str], base: type = object
+    ) -> None:
+        self._get_catalog = cache(get_catalog)
+        self._key = key
+        self._packages = packages
+        self._base = base
+        self._found: dict[str, type] = {}
+
+    def __getitem__(self, name: str) -> type:
+        if name not in self._found:
+            self._found[name] = self._find_in_own_module(name) or self._get_catalog()[name]
+        return self._found[name]
+
+    def _find_in_own_module(self, name: str) -> type | None:
+        for package in self._packages:
+            for module in iter_modules(import_module(package).__path__):
+                if module.name == name and not module.ispkg:
+                    return _read_module(package, name, self._key, lambda cls: issubclass(cls, self._base)).get(name)
+        return None
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._get_catalog())
+
+    def __len__(self) -> int:
+        return len(self._get_catalog())
+
+    def __bool__(self) -> bool:
+        # `classes or {}` must not read the catalog.
+        return True
 
 
 def create_lazy_catalog(

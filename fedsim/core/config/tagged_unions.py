@@ -61,6 +61,8 @@ class OneOf(TaggedConfigUnion):
     """Expands a shorthand that also sets options, such as `top_5`, to a mapping."""
     default_tag: str | None = None
     """The name to assume if a section has none."""
+    packages: tuple[str, ...] = ()
+    """Where a class can be imported by its name, without the rest of the catalog."""
 
     def get_config_classes(self, union: Any) -> dict[str, type]:
         """Return a dict from name to class of the built-in choices for a scenario section, such as all strategies."""

@@ -31,8 +31,10 @@ def list_partitions_without_client_ids() -> Mapping[str, type[PooledDataPartitio
     return {kind: cls for kind, cls in get_catalog().items() if issubclass(cls, PooledDataPartition)}
 
 
-AnyPoolPartition = Annotated[PooledDataPartition, OneOf("kind", list_partitions_without_client_ids, EXTENSION_POINT)]
+AnyPoolPartition = Annotated[
+    PooledDataPartition, OneOf("kind", list_partitions_without_client_ids, EXTENSION_POINT, packages=(__name__,))
+]
 """The type of `data.partition` for datasets without client ids: any partition except `natural`."""
 
-AnyPartition = Annotated[Partition, OneOf("kind", get_catalog, EXTENSION_POINT)]
+AnyPartition = Annotated[Partition, OneOf("kind", get_catalog, EXTENSION_POINT, packages=(__name__,))]
 """The type of `data.partition` for datasets that may have client ids. It includes `natural`."""

@@ -30,7 +30,6 @@ from fedsim.engine.experiment.model_inputs import (
     restore_label_numbers,
 )
 from fedsim.engine.experiment.privacy_plan import apply_budget, check_model_is_private
-from fedsim.engine.experiment.reported_metrics import explain_missing_metric
 from fedsim.engine.experiment.robustness import check_robust_rule, choose_attackers
 from fedsim.engine.experiment.target_maps import apply_move_targets
 from fedsim.engine.experiment.task_choice import convert_targets_for_task
@@ -282,6 +281,8 @@ def _assemble_experiment(
     )
     experiment = apply_budget(experiment)
     if scenario.stop is not None and scenario.stop.metric is not None:
+        from fedsim.engine.experiment.reported_metrics import explain_missing_metric
+
         reason = explain_missing_metric(experiment, scenario.stop.metric)
         if reason is not None:
             raise ScenarioError(f"stop.metric: {reason}")

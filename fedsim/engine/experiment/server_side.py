@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -22,16 +23,15 @@ from fedsim.scenario import Scenario
 from fedsim.server import privacy
 from fedsim.server.base import ServerStrategy
 from fedsim.server.buffered import BufferedStrategy
-from fedsim.server.client_clusters import ClusteredFLStrategy
-from fedsim.server.flower_builtin import FlowerBuiltinStrategy
-from fedsim.server.gossip import GossipStrategy
-from fedsim.server.lora import LoraServer
 from fedsim.server.model import ServerModel
 from fedsim.server.steps import AggregationStep
 from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.gossip import Gossip
 from fedsim.strategies.lr_rescaling import Rates
 from fedsim.strategies.stock import StockFlowerStrategy
+
+if TYPE_CHECKING:
+    from fedsim.server.gossip import GossipStrategy
 
 
 def needs_model(rule: Rule | None) -> bool:
@@ -54,6 +54,8 @@ def list_aggregation_steps(
     if (noise := privacy.build_noise_step(scenario, population, process)) is not None:
         steps.append(noise)
     if lora_adapters is not None:
+        from fedsim.server.lora import LoraServer
+
         steps.append(LoraServer(lora_adapters))
     if isinstance(sampling_variance, AggregationStep):
         steps.append(sampling_variance)
@@ -83,6 +85,8 @@ def create_strategy(
     participation = environment.get_participants
     limit_steps = environment.limit_steps if has_partial_work else None
     if isinstance(config, StockFlowerStrategy):
+        from fedsim.server.flower_builtin import FlowerBuiltinStrategy
+
         return FlowerBuiltinStrategy(
             config,
             trainer.layout,
@@ -111,6 +115,8 @@ def create_strategy(
     )
     if isinstance(config, ClusteredStrategy):
         sketch = RandomProjection(scenario.seed, trainer.layout.size)
+        from fedsim.server.client_clusters import ClusteredFLStrategy
+
         return ClusteredFLStrategy(
             config,
             population,
@@ -132,6 +138,8 @@ def create_gossip_strategy(
     """Create the strategy that plans gossip's rounds. `weights` (N,) are the clients' objective weights."""
     # Who is late depends on training alone, because the size of the messages depends on who is present.
     environment.account.predict_messages = lambda round, clients: None
+    from fedsim.server.gossip import GossipStrategy
+
     return GossipStrategy(
         rule, info, environment.get_participants, num_nodes, weights * len(weights) if np.ptp(weights) else None
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from time import perf_counter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -17,8 +17,10 @@ from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.metrics.metric import Metric, Round
 from fedsim.participation.buffered.simulator import AsyncParticipationSimulator
 from fedsim.participation.buffered.statistics import summarize_staleness
-from fedsim.server.probe import BiasVarianceProbe
 from fedsim.server.strategy import RuleStrategy
+
+if TYPE_CHECKING:
+    from fedsim.server.probe import BiasVarianceProbe
 
 
 @dataclass

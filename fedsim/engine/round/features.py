@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from fedsim.engine.gossip.bias import ReportBias
-from fedsim.engine.gossip.loop import GossipLoop
-from fedsim.engine.gossip.mixing_warnings import MixingWarnings
 from fedsim.engine.round.averaging import AverageModels
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.clock_drift import ClockDrift
@@ -45,11 +42,8 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
             yield ReportStaleness(loop)
         if scenario.memory.audit is not None:
             yield AuditMemory(loop, scenario.memory.audit)
-    if isinstance(loop, GossipLoop):
-        yield RunSelection(loop)
-        yield MixingWarnings(loop)
-        if experiment.behaviors.reports_gossip_bias:
-            yield ReportBias(loop)
+    else:
+        yield from _list_gossip_features(loop)
     yield PersonalEvaluation(loop)
     if experiment.membership is not None:
         yield ReportGroups(loop)
@@ -63,3 +57,15 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
     yield StopConditions(loop)
     if callbacks:
         yield callbacks
+
+
+def _list_gossip_features(loop: AnyRoundLoop) -> Iterator[RoundFeature]:
+    from fedsim.engine.gossip.bias import ReportBias
+    from fedsim.engine.gossip.loop import GossipLoop
+    from fedsim.engine.gossip.mixing_warnings import MixingWarnings
+
+    assert isinstance(loop, GossipLoop)
+    yield RunSelection(loop)
+    yield MixingWarnings(loop)
+    if loop.experiment.behaviors.reports_gossip_bias:
+        yield ReportBias(loop)

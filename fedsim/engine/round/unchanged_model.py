@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -16,7 +17,9 @@ from fedsim.engine.round.feature import RoundFeature, RoundRecord
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.scenario.checks.idle_settings import find_zero_rate
 from fedsim.server.base import RoundResult
-from fedsim.server.gossip import GossipRoundResult
+
+if TYPE_CHECKING:
+    from fedsim.server.gossip import GossipRoundResult
 
 log = logging.getLogger("fedsim")
 

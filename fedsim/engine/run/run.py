@@ -24,7 +24,6 @@ from fedsim.engine.experiment import build_experiment
 from fedsim.engine.experiment.warnings import list_stored_run_warnings, log_warnings
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.loop import noop_round_phase_callback
-from fedsim.engine.run.copies import separate_copy
 from fedsim.engine.run.folder import create_run_folder, reopen_run_folder
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
@@ -53,7 +52,6 @@ from fedsim.scenario.keywords import to_dotted_overrides
 from fedsim.scenario.plugins import find_plugins
 from fedsim.scenario.raw_scenario import Overrides
 from fedsim.store.missing_rounds import resend_rounds_to_database
-from fedsim.store.run_folders import read_run_record
 from fedsim.store.service_sink import check_service_token
 from fedsim.system.files import check_path_is_valid, remove_temporary_files
 from fedsim.system.garbage_collection import free_finished_runs
@@ -328,6 +326,8 @@ def open_run(folder: str | os.PathLike[str]) -> Run:
         raise ScenarioError(f"{path}: is not a run folder" + (f"; open one such as {inner}" if inner else ""))
     summary = read_ending(path)
     if not summary:
+        from fedsim.store.run_folders import read_run_record
+
         record = read_run_record(path, vector_round=0)
         summary = {name: getattr(record.started, name) for name in ("run", "name", "strategy", "seed", "folder")}
         summary |= {"clients": record.started.num_clients, "rounds": record.last_round}
@@ -583,6 +583,8 @@ def open_existing_run(
         session.check_machine_matches_checkpoint()
         if original is not None:
             with session.signals.defer_signals():
+                from fedsim.engine.run.copies import separate_copy
+
                 separate_copy(folder.path, original, scenario, session.run_id)
         yield session
 

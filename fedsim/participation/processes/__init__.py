@@ -27,5 +27,5 @@ def get_catalog() -> dict[str, type[Participation]]:
     return discover_config_classes(__name__, __path__, "kind")
 
 
-AnyParticipation = Annotated[Participation, OneOf("kind", get_catalog, EXTENSION_POINT)]
+AnyParticipation = Annotated[Participation, OneOf("kind", get_catalog, EXTENSION_POINT, packages=(__name__,))]
 """The type of the `participation:` section: any built-in or user-defined process, selected by its `kind`."""

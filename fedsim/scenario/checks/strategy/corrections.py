@@ -7,7 +7,6 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.conformance.simulator import QuadraticProblem, simulate
 from fedsim.core import Correction, FedsimError, LocalTrainingConfig, Rule
 from fedsim.core.contracts import CorrectionContext
 from fedsim.participation import Participation
@@ -83,6 +82,8 @@ def _rule_gives_same_model_as_fedavg(rule: Rule, correction: Correction) -> bool
     # The centers are far apart, so that a rule's small epsilon terms are negligible.
     centers = 1e6 * np.arange(count, dtype=np.float64)[:, None]
     ones = np.ones(count)
+    from fedsim.conformance.simulator import QuadraticProblem, simulate
+
     problem = QuadraticProblem(centers, ones + np.arange(count) % 2, steps=1, probabilities=ones)
     default_rate = replace(rule, server_lr=1.0, server_schedule=None)
     try:
