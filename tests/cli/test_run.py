@@ -138,11 +138,19 @@ def test_missing_data_error_names_the_expected_files(
 
 
 @pytest.mark.slow
-def test_invalid_scenario_does_not_import_ray(scenario: Scenario) -> None:
+def test_imports_and_an_invalid_scenario_load_no_large_library(scenario: Scenario) -> None:
     path = scenario(TOY + "engine: {kind: ray, hots: 2}\n")
-    script = "import sys; from fedsim.cli import main; print(main(sys.argv[1:]), 'ray' in sys.modules)"
+    script = """
+import sys, fedsim
+print(sorted({"torch", "ray", "flwr", "pandas"} & sys.modules.keys()))
+import fedsim.models
+fedsim.models.get_catalog()
+print("torch" in sys.modules)
+from fedsim.cli import main
+print(main(sys.argv[1:]), "ray" in sys.modules)
+"""
     done = subprocess.run([sys.executable, "-c", script, "run", str(path)], capture_output=True, text=True, check=True)
-    assert done.stdout.split() == ["2", "False"]
+    assert done.stdout.split() == ["[]", "False", "2", "False"]
 
 
 def test_diverging_run_exits_6(scenario: Scenario, capsys: pytest.CaptureFixture[str]) -> None:

@@ -172,12 +172,6 @@ def test_every_problem_of_a_mapping_is_reported_at_once() -> None:
     assert "did you mean 'fedavg'" in message
 
 
-def test_importing_fedsim_loads_neither_torch_nor_ray_nor_flower() -> None:
-    script = "import sys, fedsim; print([name for name in ('torch', 'ray', 'flwr', 'pandas') if name in sys.modules])"
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[]"
-
-
 def test_readme_example_prints_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 import torch
 from torch import nn
@@ -114,8 +111,3 @@ def test_every_model_is_listed_by_name_and_has_a_docstring() -> None:
 )
 def test_invalid_options_are_reported_at_their_key(config: Cnn | ResNet18 | Point, key: str) -> None:
     assert [found for found, _ in config.find_problems()] == [key]
-
-
-def test_configs_load_no_torch() -> None:
-    code = "import sys, fedsim.models; sys.exit('torch' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
