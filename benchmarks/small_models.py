@@ -8,8 +8,9 @@ Both checkouts run in this environment, in turn, on the other checkout's scenari
 - `round`: the quickstart's time from round 20 to round 280, with its evaluations and all metrics. `--jax` adds a round
   of FedAvg of the same size (`benchmarks.jax_round`), which needs `pip install jax`.
 - `start`: the whole command `fedsim run` for one round of the quickstart, and `python -c "import torch"`.
-- `comparison`: the whole command `fedsim compare` for first-comparison.yaml, once.
-- `check` and `ci`, only on request: each checkout's own `./check` or `.ci/run`, once.
+- `comparison`: the whole command `fedsim compare` for first-comparison.yaml.
+- `check` and `ci`, only on request: each checkout's own `./check` or `.ci/run`, once, with its output. `ci` also gives
+  the time that the `./check` within it prints.
 
 Times are wall times. On a busy machine, `--cpu` gives a rough idea; it misses workers that no parent waits for.
 """
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -77,6 +79,22 @@ class Checkout:
         clock = "process_time" if self.counts_cpu else "perf_counter"
         return 1000 * float(self.call(sys.executable, "-c", program, clock, *arguments))
 
+    def time_gate(self, script: str) -> dict[str, float]:
+        # CI installs its own clone, which the checkout must not hide.
+        environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+        if script == GATES["check"]:
+            environment["PYTHONPATH"] = str(self.root)
+        times: dict[str, float] = {}
+        began = self._read_clock()
+        with subprocess.Popen([self.root / script], env=environment, stdout=subprocess.PIPE, text=True) as gate:
+            for line in gate.stdout or ():
+                sys.stderr.write(line)
+                if (found := re.match(r"== (\d+) s in all", line)) and not self.counts_cpu:
+                    times.setdefault(GATES["check"], float(found[1]))
+        if gate.returncode:
+            print(f"**{script} failed in {self.root}, so its time may not be comparable.**")
+        return times | {script: self._read_clock() - began}
+
     def _read_clock(self) -> float:
         return os.times().children_user + os.times().children_system if self.counts_cpu else time.perf_counter()
 
@@ -121,10 +139,11 @@ def main() -> None:
         rows.append(describe("The same, over `import torch`", before / torch, now / torch))
     if "comparison" in options.parts:
         timers = [partial(checkout.time_fedsim, "compare", comparison) for checkout in both]
-        rows.append(describe("`first-comparison.yaml`, s", *take_turns(1, *timers)))
+        rows.append(describe("`first-comparison.yaml`, s", *take_turns(options.turns, *timers)))
     for script in (GATES[part] for part in options.parts if part in GATES):
-        timers = [partial(checkout.time_command, checkout.root / script) for checkout in both]
-        rows.append(describe(f"`{script}`, s", *take_turns(1, *timers)))
+        # A failure of this release should show before the other's half hour.
+        own_times, other_times = own.time_gate(script), other.time_gate(script)
+        rows += [describe(f"`{name}`, s", np.array(other_times[name]), np.array(own_times[name])) for name in own_times]
     header = ["CPU time" if options.cpu else "Wall time", "Other", "This release", "Speed"]
     publish("Small models", table(header, rows), options.save)
 
