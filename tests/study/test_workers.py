@@ -64,8 +64,8 @@ def test_a_search_starts_its_workers_once_and_ends_them(tmp_path, monkeypatch, q
     (tmp_path / "s.yaml").write_text(SCENARIO + "tune: {budget: 6}\n")
     assert main(["compare", str(tmp_path / "s.yaml"), "--seeds", "1", "--parallel", "2", "--out", f"{tmp_path}/o"]) == 0
     assert len([*tmp_path.glob("o/tuning/*/params.npz")]) == 6
-    # Two workers train the trials, and a third the compared run.
-    assert [process.is_running() for process in started] == [False] * 3
+    # The workers of the trials also train the compared run.
+    assert [process.is_running() for process in started] == [False] * 2
 
 
 @pytest.mark.parametrize(
