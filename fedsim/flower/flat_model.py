@@ -51,6 +51,7 @@ class FlatModel:
         for name, shape in self.shapes.items():
             self._slices[name] = slice(start, start + prod(shape))
             start += prod(shape)
+        self.integer_columns = [part for name, part in self._slices.items() if self.dtypes[name].kind != "f"]
 
     def adopt(self, record: ArrayRecord, params: Parameters | None = None) -> Parameters:
         """Make `record` the current model in place of `params`, and return its vector."""

@@ -370,7 +370,9 @@ class DeployedStrategy(Strategy):
         if outcome is None:
             return None, None
         if self._average is not None and self._average_rounds is not None:
-            move_average(self._average, self._state.params, server_round, self._average_rounds)
+            move_average(
+                self._average, self._state.params, server_round, self._average_rounds, self._model.integer_columns
+            )
         self._has_trained |= bool(updates)
         if exchange.sampled:
             self._report_no_training(next(iter(exchange.problems.values()), "no sampled client is connected"))

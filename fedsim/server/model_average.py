@@ -8,14 +8,18 @@ quickly. From then on, m is an exponential average over about W rounds. The arit
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import numpy as np
 
 from fedsim.core.column_blocks import map_blocks
 from fedsim.core.contracts import Parameters
 
 
-def move_average(average: Parameters, model: Parameters, round: int, window: int) -> None:
-    """Move `average` toward the model after a round, in place.
+def move_average(
+    average: Parameters, model: Parameters, round: int, window: int, integers: Iterable[slice] = ()
+) -> None:
+    """Move `average` toward the model after a round, in place. The columns of `integers` take their latest values.
 
     >>> average = np.array([1.0])
     >>> move_average(average, np.array([3.0]), round=5, window=100)
@@ -34,3 +38,5 @@ def move_average(average: Parameters, model: Parameters, round: int, window: int
             average[columns] += rate * (model[columns] - average[columns])
 
     map_blocks(move, len(model))
+    for columns in integers:
+        average[columns] = model[columns]

@@ -60,6 +60,18 @@ def test_clients_train_the_latest_model_and_evaluate_the_average():
     assert np.array_equal(seen["evaluate"][2], average_plainly(seen["train"][1:], 9))
 
 
+def test_a_counter_keeps_its_latest_value_also_in_the_hash(tmp_path):
+    hashes = set()
+    for window in (None, 3):
+        grid = SuperLink({1: 0}, "partition-id", lambda values, client: values + (values.dtype.kind == "i"))
+        start = {"initial_arrays": build_record(x=np.ones(3, np.float32), count=[0])}
+        deploy(grid, "fedavg", 4, start=start, out=tmp_path / str(window), average_rounds=window)
+        hashes.add(json.loads((tmp_path / f"{window}/summary.json").read_text())["params_sha256"])
+        with np.load(tmp_path / f"{window}/params.npz") as saved:
+            assert saved["count"] == 4
+    assert len(hashes) == 1
+
+
 def test_gossip_keeps_its_own_mean():
     assert np.array_equal(follow_cohorts(None, 4, "gossip", average_rounds=3), follow_cohorts(None, 4, "gossip"))
 

@@ -212,6 +212,10 @@ def leaf(folder: Path, version: int) -> None:
         (folder / "in" / part / "all.json").write_text(json.dumps(content))
 
 
+def plays(folder: Path, version: int) -> None:
+    (folder / "in.txt").write_text(f"Act {version}")
+
+
 def images(folder: Path, version: int) -> None:
     (folder / "in" / "cat").mkdir(parents=True, exist_ok=True)
     (folder / "in" / "cat" / "0.pgm").write_text(f"P2 1 1 255 {version}")
@@ -319,6 +323,7 @@ EXAMPLES: list[Example] = [
     ("ImageFolder", "test_path", images, "in", "data.test_path", {"data": {**IMAGES, "path": str(TRAINING_IMAGES)}}),
     ("BufferedServer", "file", arrivals, "in.npz", "server.file", {"server": {"kind": "buffered"}}),
     ("Leaf", "path", leaf, "in", "data.path", {"data": {"dataset": "leaf"}}),
+    ("Shakespeare", "path", plays, "in.txt", "data.path", {"data": {"dataset": "shakespeare"}}),
     ("Femnist", "path", femnist, "in", "data.path", {"data": {"dataset": "femnist"}}),
 ]
 NAMED = {example[0]: example for example in EXAMPLES}

@@ -26,9 +26,7 @@ class AverageModels(RoundFeature):
     def after_step(self, record: RoundRecord) -> None:
         average = self._loop.state.average
         model = self._loop.progress.server.params
-        move_average(average, model, record.number, self._window)
-        for columns in self._integers:
-            average[columns] = model[columns]
+        move_average(average, model, record.number, self._window, self._integers)
 
 
 def _locate_integer_buffers(trainer: Trainer) -> Iterator[slice]:
