@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -44,6 +45,7 @@ from fedsim.study.run_execution import (
 )
 from fedsim.study.run_warnings import UNCOUNTED, RunWarning, attribute_warnings, divert_warnings, report_warning
 from fedsim.system.cuda_errors import is_sticky_cuda_error
+from fedsim.system.garbage_collection import importing_libraries
 from fedsim.system.process_resources import count_usable_cores
 from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder, is_url
 from fedsim.system.signals import Stopped, StopSignals, get_stop_signals
@@ -283,8 +285,9 @@ def _list_worker_gpus(jobs: Sequence[ExecutableRun]) -> list[str]:
 
 
 def _import_modules(modules: Sequence[str], signals: StopSignals) -> None:
-    for name in modules:
-        with signals.defer_signals():  # An interrupt would leave a notebook with a partly loaded library.
+    for name in (name for name in modules if name not in sys.modules):
+        # An interrupt would leave a notebook with a partly loaded library.
+        with signals.defer_signals(), importing_libraries():
             import_module(name)
 
 
