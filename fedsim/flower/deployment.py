@@ -32,7 +32,7 @@ from fedsim.core.config.input_files import iterate_input_files, resolve_path
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.errors import NoCheckpointError
 from fedsim.core.file_formats import KEY, VersionedFormat
-from fedsim.core.run_files import CHECKPOINT_FOLDER, DEPLOYMENT_FILE, PARAMS_FILE
+from fedsim.core.run_files import CHECKPOINT_FOLDER, DEPLOYMENT_FILE, INITIAL_MODEL_FILE, PARAMS_FILE
 from fedsim.core.state_serialization import Arrays, pack_state, restore_state
 from fedsim.flower.flat_model import FlatModel
 from fedsim.flower.roster import Roster
@@ -51,7 +51,6 @@ from fedsim.system.files import atomic_write, check_path_is_valid, remove_tempor
 
 DEPLOYMENT_FORMAT = VersionedFormat("deployment")
 SETTINGS_FILE, SCHEDULE_FILE, REPLAY_FILE = DEPLOYMENT_FILE, "schedule.npz", "replay.yaml"
-INITIAL_MODEL_FILE = "initial.safetensors"
 GRAPH_FILE = "graph.csv"
 KEPT = "#kept."
 AVERAGE = "#average"

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.core.errors import ScenarioError
-from fedsim.core.run_files import DEPLOYMENT_FILE, METADATA_FILE, ROUNDS_FILE
+from fedsim.core.run_files import DEPLOYMENT_FILE, INITIAL_MODEL_FILE, METADATA_FILE, ROUNDS_FILE
 from fedsim.run_folder.state import read_json, read_run_id
 from fedsim.system.files import atomic_write
 
@@ -40,6 +40,9 @@ def find_source_run(model: Model, scenario_folder: str) -> Path | None:
     if model.initial_weights_source is None:
         return None
     file = model.initial_weights_source.inputs(scenario_folder)["file"][""]
+    # A replay starts from this model, which has learned nothing in the deployment.
+    if file.name == INITIAL_MODEL_FILE and file.with_name(DEPLOYMENT_FILE).is_file():
+        return None
     return next(filter(is_run_folder, file.resolve().parents[:2]), None)
 
 

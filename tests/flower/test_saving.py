@@ -11,6 +11,8 @@ from flwr.app import Array, ArrayRecord, ConfigRecord
 import fedsim
 from fedsim.cli import main
 from fedsim.core.errors import LockedError, NoCheckpointError, ScenarioError
+from fedsim.run_folder.discovery import find_source_run
+from fedsim.scenario import from_dict
 from fedsim.store.database import Store
 from tests.flower.superlink import CENTERS, SIZES, SuperLink, deploy, descend, read_cohorts, read_column, read_files
 from tests.service.conftest import listening
@@ -192,3 +194,11 @@ def test_service_gets_a_resumed_deployment_as_one_run(out, tmp_path):
         follow_cohorts(out, 6, first=4, metrics={"service": address})
         assert [run.status for run in store.runs()] == ["completed"]
         assert [value for _, _, name, value in store.values() if name == "cohort_size"] == list(map(len, COHORTS))
+
+
+def test_only_the_trained_model_of_a_deployment_is_a_warm_start(out):
+    follow_cohorts(out, 1)
+    for name, source in {"initial.safetensors": None, "params.npz": out}.items():
+        model = {"name": "linear", "init": {"file": str(out / name)}}
+        scenario = from_dict({"name": "s", "rounds": 1, "data": {"dataset": "digits", "clients": 3}, "model": model})
+        assert find_source_run(scenario.model, ".") == source
