@@ -16,7 +16,18 @@ from typing import Any
 
 import numpy as np
 from misses import CHANGES, OVERRIDES, PREDICTIONS, format_predictions, format_smoothed_first_runs
-from rare_clients import SERIES, TASKS, draw_differences, read_columns, tabulate, tabulate_gossip
+from rare_clients import (
+    AVERAGED,
+    FLEET,
+    SERIES,
+    TASKS,
+    draw_differences,
+    read_columns,
+    tabulate,
+    tabulate_averaged,
+    tabulate_fleet,
+    tabulate_gossip,
+)
 
 from fedsim.analysis.cards.files import JSON_FILE
 from fedsim.analysis.cards.records import RECORDS_FILE, read_records
@@ -107,7 +118,7 @@ def save_results(folders: Sequence[str]) -> None:
         name = result["card"]
         overrides = [*OVERRIDES.get(name, ())]
         is_changed = result["form"] != "full" or result["changed"] != overrides or result["added"]
-        if name in (*SOURCES, *OVERRIDES, *TASKS, *SERIES) and is_changed:
+        if name in (*SOURCES, *OVERRIDES, *TASKS, *SERIES, FLEET, *AVERAGED) and is_changed:
             command = " --set ".join([f"fedsim reproduce {name}", *overrides])
             sys.exit(f"{path}: is not the result of `{command}`; add no --quick, --set, --seeds or --add to that")
         (SAVED_RESULTS / f"{name}.json").write_text(format_json_records(result), "utf-8")
@@ -153,6 +164,8 @@ def build_pages() -> dict[str, str]:
         "first runs smoothed": format_smoothed_first_runs(),
         **{block: format_predictions(block) for block in PREDICTIONS},
         "unpublished": _format_unpublished(recorded),
+        "fleet": join_cells(*tabulate_fleet(recorded)),
+        "averaged": join_cells(*tabulate_averaged(recorded)),
         "results": join_cells(*tabulate(read_columns(recorded, TASKS))),
         "gossip": join_cells(*tabulate_gossip(recorded)),
         "series": join_cells(*tabulate(read_columns(recorded, SERIES))),
@@ -384,7 +397,7 @@ def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]
     if "runs" in result:
         # The page on published numbers shows the other tables.
         claimed_metrics = {"tuning"} if "settings" in result else claimed_metrics | {"tuning", "summary"}
-    if name in (*TASKS, *SERIES):
+    if name in (*TASKS, *SERIES, FLEET, *AVERAGED):
         claimed_metrics |= {"summary", "differences"}
     for table in result["tables"]:
         if table["metric"] in claimed_metrics:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from math import nan
+from math import isnan, nan
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -15,6 +15,8 @@ from fedsim.analysis.views.chart import AxisOptions, Level, Line, Mark, Plot, la
 
 TASKS = {"rare-clients": "CIFAR-10", "rare-clients-fashion": "Fashion-MNIST"}
 SERIES = {"rare-clients-length": "", "rare-clients-availability": ""}
+FLEET = "real-fleet"
+AVERAGED = ("rare-clients-average", "rare-clients-average-daily")
 METRICS = {"test_accuracy": "all data", "client_accuracy_p1": "rarest tenth"}
 GOSSIP_METRICS = {
     "FedAvg": ["test_accuracy"],
@@ -95,6 +97,31 @@ def tabulate_gossip(results: Mapping[str, Result]) -> tuple[list[str], list[list
                 traffic.append(f"{sent / 1e9:.1f}")
             rows.append([f"{task}, {setting}", *accuracies, " / ".join(traffic)])
     return ["mean model / own models", "FedAvg", "`churn`", "`rare`", "GB sent by FedAvg / `churn` / `rare`"], rows
+
+
+def tabulate_fleet(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
+    """Return a header, and a row for each method on the real phones."""
+    header = ["real phones", "average model", "difference to FedAvg", "latest model", "rarest tenth"]
+    return header, [[entry["label"], *_format_averaged(entry)] for entry in results[FLEET]["comparison"]["strategies"]]
+
+
+def tabulate_averaged(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
+    """Return a header, and a row for gossip and each averaged rival in each pattern."""
+    rows = [
+        [f"{setting}, {entry['label']}", *_format_averaged(entry)]
+        for name in AVERAGED
+        for setting, comparison in results[name]["settings"].items()
+        for entry in comparison["strategies"]
+    ]
+    return ["CIFAR-10", "average model", "difference to gossip", "latest model", "rarest tenth"], rows
+
+
+def _format_averaged(entry: Result) -> list[str]:
+    means = (fmean(_read_percent(entry, metric).values()) for metric in (*METRICS, "latest_test_accuracy"))
+    average, rarest, latest = ("–" if isnan(mean) else f"{mean:.1f}" for mean in means)
+    gap = entry["measures"]["test_accuracy"].get("difference")
+    difference = f"{100 * gap['mean']:+.1f} ± {100 * (gap['high'] - gap['mean']):.1f}" if gap else "baseline"
+    return [average, difference, latest, rarest]
 
 
 def draw_differences(columns: list[Column], path: Path) -> None:
