@@ -7,14 +7,15 @@ because the lane size affects the rounding of the results.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
 
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS, Float64Sums
+from fedsim.clients.kernels.convnets.convnet_tracing import TracedLayerSequence, trace_module_into_layer_sequence
 from fedsim.clients.kernels.convnets.convolution import ConvolutionSpeedups, find_convolution_speedups
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult
+from fedsim.clients.kernels.lanes.stateful_layers import LaneLayers
 from fedsim.clients.kernels.native.plan import NativePlan
 from fedsim.clients.kernels.native.sums import NATIVE_SUMS
 from fedsim.core import LocalTrainingConfig
@@ -26,10 +27,6 @@ from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.optimizers import create_optimizer
 from fedsim.task import Loss
 from fedsim.task.losses.cross_entropy import CrossEntropy
-
-if TYPE_CHECKING:
-    from fedsim.clients.kernels.convnets.convnet_tracing import TracedLayerSequence
-    from fedsim.clients.kernels.lanes.stateful_layers import LaneLayers
 
 LANE_BYTES = {"cpu": 8 << 20, "cuda": 8 << 30}
 """The default of `client.lane_bytes`: about one core's cache on a CPU, and part of the memory on a GPU."""
@@ -200,8 +197,6 @@ def choose_convolution_kernel(
     # and the loss is cross-entropy. Other networks use `tuned_sequential` if a speedup applies.
     if work.lane == 1 or work.memory_saving_option is not None or not work.rules.tuned_convolutions:
         return choice
-    from fedsim.clients.kernels.convnets.convnet_tracing import trace_module_into_layer_sequence
-
     chain = trace_module_into_layer_sequence(module, input_shape, rules=work.rules)
     reason = "a chain of convolutions and dense layers"
     if (

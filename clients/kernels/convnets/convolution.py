@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -29,6 +29,7 @@ from fedsim.clients.kernels.convnets.conv_layers import (
     may_module_crash_in_channels_last,
     to_channels_last,
 )
+from fedsim.clients.kernels.convnets.convnet_tracing import TracedLayerSequence, trace_module_into_layer_sequence
 from fedsim.clients.kernels.convnets.folded_module import fold_module
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
@@ -39,9 +40,6 @@ from fedsim.models.modules import random_generators, torch_private
 from fedsim.models.modules.restore_after_forward import restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task.losses.cross_entropy import CrossEntropy
-
-if TYPE_CHECKING:
-    from fedsim.clients.kernels.convnets.convnet_tracing import TracedLayerSequence
 
 EVALUATION_PASS_SIZE = 64
 """The number of images that a chain evaluates at once, so that the activations stay in the cache."""
@@ -267,8 +265,6 @@ def choose_evaluation_forward_fn(
     """
     chain = None
     if kernel == ConvolutionKernel.name:
-        from fedsim.clients.kernels.convnets.convnet_tracing import trace_module_into_layer_sequence
-
         chain = trace_module_into_layer_sequence(module, input_shape, rules=rules, evaluation=True)
     # Dropout that stays on in eval mode draws a mask for the whole batch.
     if chain is not None and not chain.has_dropout:
