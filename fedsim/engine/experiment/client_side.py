@@ -10,6 +10,7 @@ from typing import Any
 
 from fedsim.backends.host_checks import has_portable_build
 from fedsim.clients.custom.kernel import CustomTrainingFactory
+from fedsim.clients.custom.user_training_class import UserClassTrainingFactory
 from fedsim.clients.gossip.state import GossipSettings
 from fedsim.clients.hooks import assemble_hooks
 from fedsim.clients.hooks.round_counts import CountSteps
@@ -25,11 +26,9 @@ from fedsim.core.needs import has_server
 from fedsim.core.personalization import override_epochs_or_steps
 from fedsim.core.training_method import BuiltInTraining
 from fedsim.participation.partial_work import PartialWork
-from fedsim.participation.selector import Selection
 from fedsim.participation.simulator import count_local_steps
 from fedsim.pipeline.hook_list import HookList
 from fedsim.plugins.extension_point import is_users
-from fedsim.plugins.hook_collection import collect_hooks
 from fedsim.scenario import Scenario
 from fedsim.scenario.client_hooks import check_created_hooks, list_all_hooks, list_client_hooks
 from fedsim.strategies.gossip import Gossip, find_custom_average
@@ -38,9 +37,7 @@ RecordedScalars = Mapping[tuple[int, int], Any]
 """The float32 scalars (n,) that the clients sent in a run, by round and client."""
 
 
-def choose_kernels(
-    scenario: Scenario, work: LocalTrainingConfig, device: str, num_clients: int, *, is_new: bool
-) -> LocalTrainingConfig:
+def choose_kernels(scenario: Scenario, work: LocalTrainingConfig, device: str, *, is_new: bool) -> LocalTrainingConfig:
     """Return `work` with the kernels that the hooks and the device allow. `is_new` is false for a stored run."""
     attack = scenario.attack
     poisons = attack is not None and attack.defines("poison_batch")
@@ -56,21 +53,17 @@ def choose_kernels(
     if work.kernel == "auto" and is_new and has_portable_build():
         return replace(work, kernel="torch")
     layers = tuple(hook.feature_layer for hook in hooks if hasattr(hook, "feature_layer"))
-    return replace(work, feature_layers=layers, has_plain_steps=not _acts_on_each_step(scenario, num_clients))
+    return replace(work, feature_layers=layers, has_plain_steps=not _acts_on_each_step(scenario, hooks))
 
 
-def _acts_on_each_step(scenario: Scenario, num_clients: int) -> bool:
+def _acts_on_each_step(scenario: Scenario, hooks: tuple[ClientHooks, ...]) -> bool:
     attack = scenario.attack
     # An attack without attackers must have the bits of no attack.
     if attack is not None and attack.defines("poison_batch") and (attack.share or attack.clients):
         return True
-    hooks = list_client_hooks(scenario)
-    selection = scenario.participation.select
-    # Likewise, a selection with places for everyone must have the bits of no selection.
-    if isinstance(selection, Selection) and selection.size >= num_clients:
-        measuring = set(map(type, collect_hooks(selection)))
-        hooks = tuple(hook for hook in hooks if type(hook) not in measuring)
-    if any(overrides(hook, "mask_parameters", *STEP_METHODS) for hook in hooks):
+    # A selector's measurements must not change how the clients round.
+    acting = (hook for hook in hooks if not getattr(hook, "_only_measures", False))
+    if any(overrides(hook, "mask_parameters", *STEP_METHODS) for hook in acting):
         return True
     # These use `on_step` or `adaptive_lr`, which shows only when they train.
     return any(getattr(part, "_acts_on_each_step", False) for part in (*hooks, scenario.personal))
@@ -87,8 +80,6 @@ def find_custom_training(scenario: Scenario, recorded_scalars: RecordedScalars |
     if isinstance(client.work, BuiltInTraining):
         return None
     codec = scenario.uplink if client.work.sends_scalars else None
-    from fedsim.clients.custom.user_training_class import UserClassTrainingFactory
-
     return UserClassTrainingFactory(client.work, scenario.folder, codec, recorded_scalars)
 
 

@@ -213,7 +213,7 @@ class Experiment:
 
     def _choose_client_work(self) -> LocalTrainingConfig:
         return client_side.choose_kernels(
-            self.scenario, self.local_training, self.device, self.data.num_clients, is_new=self.first_format is None
+            self.scenario, self.local_training, self.device, is_new=self.first_format is None
         )
 
     @cached_property

@@ -57,6 +57,7 @@ class MeasureSquaredLosses(ClientHooks):
     """Sums the squared losses of the examples in all batches."""
 
     hook_order: ClassVar[int] = 1000  # After the hooks that change the batch.
+    _only_measures: ClassVar[bool] = True
 
     # `adjust_loss` has these losses already, but it selects a kernel that rounds differently.
     def adjust_batch(self, step: TrainingStep, x: Any, y: Any) -> tuple[Any, Any]:
