@@ -39,7 +39,6 @@ from fedsim.plugins.server_methods import (
     wrap_server_method,
     wrap_server_methods,
 )
-from fedsim.strategies.gossip import Gossip
 
 RULE_METHODS = {"start": ("params", "population"), "ask": ("state", "cohort"), "step": ("state", "cohort", "sums")}
 """The methods that the engine calls on a rule, and their arguments."""
@@ -62,6 +61,8 @@ OPTIONAL_METHODS = (
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's strategy class and return its config class for `strategy: {name: ...}`."""
+    from fedsim.strategies.gossip import Gossip
+
     target_class = plugin_ref.target if isinstance(plugin_ref.target, type) else type(plugin_ref.target)
     if any(base.__module__.startswith("flwr.") for base in target_class.__mro__):
         raise build_invalid_plugin_error(extension_point, plugin_ref, FLOWER_STRATEGY_ADVICE)

@@ -18,7 +18,6 @@ from torch import Tensor, nn
 
 from fedsim.clients.gpu import warn_if_bfloat16_is_emulated
 from fedsim.clients.kernels.lanes.dense_layers import DenseStepper
-from fedsim.clients.kernels.lanes.dense_tracing import is_plain_mlp, trace_dense_network
 from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
 from fedsim.clients.reproducible_numerics import without_tf32
 from fedsim.core import ScenarioError
@@ -94,6 +93,8 @@ def check_custom_model(
     ScenarioError : the module fails on the examples, returns the wrong shape, seeds the global random generator, or
         keeps state outside its parameters and buffers.
     """
+    from fedsim.clients.kernels.lanes.dense_tracing import is_plain_mlp, trace_dense_network
+
     buffers = ModuleBuffers(module, config.buffer_mode)
     before, model_name, frozen_hashes = buffers.read(), format_model_name(config, module), hash_frozen_tensors(module)
     # A model may change its input in place. In earlier releases, the changed batch took part in the choice of a kernel.

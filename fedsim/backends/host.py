@@ -27,7 +27,6 @@ from fedsim.clients.kernels.lanes.batching import MultiLaneTrainer
 from fedsim.clients.node import Node, PreparedTrainingTask, collect_lanes_to_train_together, finish_training_tasks
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import PersonalTrainer, create_trainer
-from fedsim.clients.queries import call_node
 from fedsim.clients.storage_formats import Rows
 from fedsim.clients.store import ClientStateLayout, ClientStore
 from fedsim.clients.training import Trainer
@@ -264,6 +263,8 @@ class Host:
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on each node that has `arguments`, and return the results by node."""
+        from fedsim.clients.queries import call_node
+
         return {i: call_node(node, method, arguments[i]) for i, node in self.nodes.items() if i in arguments}
 
 

@@ -1,5 +1,15 @@
 """Wording that many messages share."""
 
+from collections.abc import Iterable
+
+MAX_LISTED_NAMES = 12
+
+
+def join_names_for_message(names: Iterable[object]) -> str:
+    """Join names with commas for a message. A long list is cut short with an ellipsis."""
+    texts = [str(name) for name in names]
+    return ", ".join(texts[:MAX_LISTED_NAMES]) + (", ..." if len(texts) > MAX_LISTED_NAMES else "")
+
 
 def count_noun(number: int, noun: str) -> str:
     """Return a number with its noun.

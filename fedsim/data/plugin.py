@@ -22,7 +22,6 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.example_reader import ExampleReader
 from fedsim.data.lazy import attach_lazy_example_reader
-from fedsim.data.lazy_datasets import prepare_datasets_for_lazy_loading
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets, split_client_test_sets
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.domains import find_domains
@@ -142,6 +141,8 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
     client_column = config.partition.id_column
     if find_domains(config.partition) and columns.client is None and has_named_columns(returned):
         columns = replace(columns, client=client_column)
+    from fedsim.data.lazy_datasets import prepare_datasets_for_lazy_loading
+
     try:
         if get_builtin_data_option(config, "lazy"):
             rows, reader = prepare_datasets_for_lazy_loading(

@@ -8,16 +8,7 @@ from pathlib import Path
 from typing import Literal
 
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.reading.table_checks import (
-    find_file_problems,
-    find_option_problems,
-    find_table_warnings,
-    find_unscaled_pixels,
-)
-from fedsim.data.reading.table_folder import list_table_files
-from fedsim.data.reading.table_loading import load_table
 from fedsim.data.reading.table_options import TableOptions
-from fedsim.data.reading.table_parsing import parse_table, resolve_paths
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,19 +31,28 @@ class Table(TableOptions):
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for conflicting options of a tabular dataset."""
+        from fedsim.data.reading.table_checks import find_option_problems
+
         yield from find_option_problems(self)
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the files of each key that names a folder, so that the scenario hash covers them."""
+        from fedsim.data.reading.table_folder import list_table_files
+        from fedsim.data.reading.table_parsing import resolve_paths
+
         folders = {key: path for key, path in resolve_paths(self, folder).items() if path.is_dir()}
         return {key: {file.name: file for file in list_table_files(path)} for key, path in folders.items()}
 
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Read the table files, and yield a (scenario key, error message) pair if they cannot be used."""
+        from fedsim.data.reading.table_checks import find_file_problems
+
         yield from find_file_problems(self, folder)
 
     def find_scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the features look like unscaled pixels."""
+        from fedsim.data.reading.table_checks import find_unscaled_pixels
+
         yield from find_unscaled_pixels(self, folder)
 
     def find_warnings_in(self, folder: str, seed: int, answers: str | None = None) -> Iterator[tuple[str, str]]:
@@ -64,10 +64,14 @@ class Table(TableOptions):
         seed : the seed of the split into training and test rows.
         answers : the kind of model output that the loss expects, such as `classes`. None if the scenario names no loss.
         """
+        from fedsim.data.reading.table_checks import find_table_warnings
+
         yield from find_table_warnings(self, folder, seed, answers)
 
     def list_used_columns(self, folder: str) -> tuple[tuple[str, ...], dict[str, str]]:
         """Return the names of the feature columns, and the reason for each column that is not used."""
+        from fedsim.data.reading.table_parsing import parse_table
+
         table = parse_table(self, folder)
         return tuple(feature.name for feature in table.features), dict(table.dropped_columns)
 
@@ -85,6 +89,8 @@ class Table(TableOptions):
         ------
         ScenarioError : a file cannot be read, or its columns cannot be used.
         """
+        from fedsim.data.reading.table_loading import load_table
+
         return load_table(self, seed, folder, answers, None)
 
 

@@ -25,7 +25,6 @@ from fedsim.data.reading.token_windows import (
     encode_characters,
     warn_about_unknown_characters,
 )
-from fedsim.tabular.decoding import decode, read_bytes
 from fedsim.tabular.errors import ReadError
 
 
@@ -135,6 +134,8 @@ class Text(DatasetConfig):
 
 def _read_text(path: Path) -> str:
     """Return the text of a file, with Unix line breaks."""
+    from fedsim.tabular.decoding import decode, read_bytes
+
     try:
         if not get_behaviors().skips_byte_order_mark:
             return path.read_bytes().decode("utf-8").replace("\r\n", "\n")

@@ -17,7 +17,6 @@ import numpy as np
 from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask, derive_rng_key
-from fedsim.graphs.topology import EdgeList
 from fedsim.participation.client_selection import ClientSelection
 from fedsim.participation.config import Participation, build_nested_process_environment
 from fedsim.participation.distributions import ProbabilityDistribution, resolve_probabilities
@@ -32,7 +31,6 @@ from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.separation import Separation
 from fedsim.participation.processes.trace import AvailabilityTraceProcess, Trace
 from fedsim.participation.processes.uniform import Uniform
-from fedsim.participation.processes.walk import Walk
 from fedsim.participation.simulator import ParticipationSimulator
 
 FIXED_SCHEDULE_TYPES = (Schedule, Trace)
@@ -148,10 +146,14 @@ def freeze_drawn_probabilities_and_graphs(
                 config.of, build_nested_process_environment(world, 0), chained=True, jump=jump
             ),
         )
+    from fedsim.participation.processes.walk import Walk
+
     if isinstance(config, Walk):
         graph = config.topology.get_graph(world, 0)
         once = graph.receivers < graph.senders
         pairs = np.stack([graph.receivers[once], graph.senders[once]], axis=1).tolist()
+        from fedsim.graphs.topology import EdgeList
+
         return replace(config, topology=EdgeList(pairs=tuple(map(tuple, pairs))))
     if isinstance(config, Groups):
         inner = config.build_environment_per_group(world)

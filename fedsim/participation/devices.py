@@ -17,11 +17,9 @@ from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Vector
-from fedsim.participation import fedscale
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.config import Participation
 from fedsim.participation.membership import assign_clients
-from fedsim.participation.numeric_table import find_client_rows, read_client_table
 from fedsim.participation.processes.groups import Groups
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.selector import Selection
@@ -115,6 +113,8 @@ class Devices(TracksExplicitKeys):
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for speed lists of the wrong length, and for each error in the device file."""
+        from fedsim.participation import fedscale
+
         yield from self._check_speed_list_lengths(world)
         pickled = self.file is not None and fedscale.is_pickled(resolve_path(self.file, world.folder))
         batch = self._check_fedscale_batch_size(pickled)
@@ -142,11 +142,15 @@ class Devices(TracksExplicitKeys):
                 yield name, f"the list has {len(value)} entries, but there are {world.num_clients} clients"
 
     def _read_speeds_file(self, world: EnvironmentInfo) -> list[Vector]:
+        from fedsim.participation import fedscale
+
         path = resolve_path(str(self.file), world.folder)
         if fedscale.is_pickled(path):
             if self.batch_size is None:
                 raise ScenarioError(f"devices.batch_size: {self._check_fedscale_batch_size(True)}")
             return fedscale.read_speeds(path, world, self.batch_size, self.client_ids)
+        from fedsim.participation.numeric_table import find_client_rows, read_client_table
+
         table = read_client_table(path, _SPEEDS, world, self.client_ids, self.decimal)
         problems = []
         for name in _SPEEDS:

@@ -21,7 +21,6 @@ from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import create_generator
-from fedsim.participation.probability_table import read_probabilities
 from fedsim.tabular.numbers import DecimalMark
 
 Probability = Annotated[float, Gt(0), Le(1)]
@@ -157,6 +156,8 @@ class TableProbabilities(ProbabilityDistribution):
     """The decimal separator. It is needed only if numbers such as 1,234 are ambiguous."""
 
     def draw(self, world: EnvironmentInfo) -> Vector:
+        from fedsim.participation.probability_table import read_probabilities
+
         path = resolve_path(self.file, world.folder)
         return read_probabilities(path, self.column, self.client, world, self.client_ids, self.decimal)
 

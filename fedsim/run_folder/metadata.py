@@ -21,7 +21,6 @@ from fedsim.core.run_files import (
 from fedsim.metrics import output_paths
 from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.scenario import Scenario, find_parent_container, to_mapping
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from fedsim.system.files import atomic_write
 
 KERNEL_RULES = 2
@@ -154,6 +153,8 @@ class RunMetadata:
 
     def describe_bug_fixes_since_run(self, scenario: Scenario) -> list[str]:
         """Describe each numerical bug fix that was released after this run began and that affects its results."""
+        from fedsim.scenario.numerical_fixes import describe_numerical_fixes
+
         return describe_numerical_fixes(scenario, self.first_format)
 
     def apply_old_fedsim_version_defaults(self, scenario: Scenario) -> Scenario:

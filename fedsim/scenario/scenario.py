@@ -17,7 +17,6 @@ from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.personalization import AnyPersonalMethod, PersonalMethod
 from fedsim.data import plugin as data_plugin
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.reading.table_loading import load_table, splits_by_time
 from fedsim.data.reading.validation_set import replace_test_set_with_validation_set
 from fedsim.data.regrouping import pool_examples, share_test_set
 from fedsim.data.table import Table
@@ -315,11 +314,14 @@ class Scenario:
         """Load the clients' training data and the evaluation data, which is the validation set if there is one."""
         loaded: ClientData
         validation = self.validation
-        if isinstance(self.data, Table) and validation is not None and splits_by_time(self.data):
-            loaded = load_table(self.data, self.seed, self.folder, self.loss_target_kind, validation)
-            validation = None
-        elif isinstance(self.data, Table):
-            loaded = self.data.load(self.seed, self.folder, self.loss_target_kind)
+        if isinstance(self.data, Table):
+            from fedsim.data.reading.table_loading import load_table, splits_by_time
+
+            if validation is not None and splits_by_time(self.data):
+                loaded = load_table(self.data, self.seed, self.folder, self.loss_target_kind, validation)
+                validation = None
+            else:
+                loaded = self.data.load(self.seed, self.folder, self.loss_target_kind)
         else:
             loaded = self.data.load(self.seed, self.folder)
         if isinstance(loaded, Partitioned):

@@ -14,12 +14,12 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.config.saved_scenarios import get_behaviors
-from fedsim.tabular.cells import TableCells
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.text_column import Ints, TextColumn
 
 if TYPE_CHECKING:
     from fedsim.tabular.arrow_reader import ArrowColumn
+    from fedsim.tabular.cells import TableCells
 
 DecimalMark = Literal["point", "comma"]
 Vector = npt.NDArray[np.float64]

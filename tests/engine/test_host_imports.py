@@ -81,7 +81,7 @@ fork_server.ForkServer = lambda: sys.exit("late" if "torch" in sys.modules else 
 
 
 @pytest.mark.slow
-def test_the_quickstart_does_not_load_the_catalogs(tmp_path):
+def test_the_quickstart_loads_no_catalog_and_no_reader_of_files(tmp_path):
     script = "import sys; from fedsim.cli import main; assert not main(sys.argv[1:]); print(*sys.modules)"
     quickstart = Path(__file__).parents[2] / "scenarios" / "quickstart.yaml"
     command = [sys.executable, "-c", script, "run", quickstart, "--set", "rounds=1"]
@@ -89,4 +89,5 @@ def test_the_quickstart_does_not_load_the_catalogs(tmp_path):
     assert {"fedsim.strategies.fedstale", "fedsim.data.digits"} <= loaded
     unused = "strategies.fedau strategies.robust.krum attacks.alie personal.apfl compression.topk data.images.cifar"
     unused += " data.partitions.shards models.lenet engine.gossip.loop server.probe server.lora conformance"
+    unused += " strategies.gossip clients.gossip.node tabular.cells data.reading.table_file participation.traces.log"
     assert not loaded & {"PIL", "pandas", "scipy", "ray", *(f"fedsim.{name}" for name in unused.split())}

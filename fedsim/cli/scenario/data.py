@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fedsim.cli.options import SetOption, print_table
+from fedsim.core.wording import join_names_for_message
 
 if TYPE_CHECKING:
     from fedsim.core import ClientData
@@ -132,7 +133,6 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
     from fedsim.core import TargetSpec
     from fedsim.core.model_input_fields import find_input_fields
     from fedsim.data import Partitioned
-    from fedsim.data.reading.table_columns import join_names_for_message
     from fedsim.data.reading.table_encoding import EncodedTable
     from fedsim.data.reading.table_texts import UntokenizedTextData
     from fedsim.data.table import Table

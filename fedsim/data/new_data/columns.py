@@ -15,8 +15,9 @@ import numpy as np
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
+from fedsim.core.wording import join_names_for_message
 from fedsim.data.reading.table_codes import blank_codes
-from fedsim.data.reading.table_columns import FeatureColumn, Ints, find_column, join_names_for_message
+from fedsim.data.reading.table_columns import FeatureColumn, Ints, find_column
 from fedsim.data.reading.table_encoding import ColumnEncoding
 from fedsim.data.reading.table_file import TableColumn, TableFile, open_frame, open_table
 from fedsim.data.reading.table_folder import FILE_COLUMN, join_table_files, list_table_files

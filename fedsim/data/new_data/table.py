@@ -11,8 +11,9 @@ import numpy as np
 import pandas as pd
 
 from fedsim.core import ScenarioError
+from fedsim.core.wording import join_names_for_message
 from fedsim.data.new_data.columns import match_names, open_new_table, read_column, read_feature
-from fedsim.data.reading.table_columns import ColumnError, FeatureColumn, Ints, join_names_for_message
+from fedsim.data.reading.table_columns import ColumnError, FeatureColumn, Ints
 from fedsim.data.reading.table_encoding import ColumnEncoding, apply_encodings
 from fedsim.data.reading.table_file import TableColumn
 from fedsim.data.reading.table_folder import FILE_COLUMN

@@ -10,8 +10,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.core.wording import join_names_for_message
 from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames, convert_dataframe_to_arrays
-from fedsim.data.reading.table_columns import join_names_for_message
 from fedsim.plugins.dataset_cache import (
     CachedExamples,
     drop_cached_examples,

@@ -11,6 +11,7 @@ from fedsim.compat.name_clashes import read_option
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.core.wording import join_names_for_message
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.indices import find_indices
@@ -19,7 +20,6 @@ from fedsim.data.reading.table_columns import (
     ColumnError,
     ParsedTable,
     has_mostly_distinct_values,
-    join_names_for_message,
 )
 from fedsim.data.reading.table_folder import TABLE_SUFFIX
 from fedsim.data.reading.table_loading import create_cutter, predicts_numbers, split_rows, split_table, splits_by_time

@@ -17,10 +17,12 @@ import numpy.typing as npt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
+from fedsim.core.wording import MAX_LISTED_NAMES, join_names_for_message
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
 from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX
 from fedsim.data.reading.table_codes import blank_codes, find_likely_codes
 from fedsim.data.reading.table_file import TableColumn, TableFile
+from fedsim.data.reading.table_options import LabelValue, MissingValuePolicy
 from fedsim.data.reading.table_order import RowOrder, TimeOptions, number_combinations, order_rows
 from fedsim.data.reading.table_times import find_time_column, quote_time, read_times
 from fedsim.plugins.typo_suggestions import did_you_mean
@@ -31,14 +33,11 @@ from fedsim.tabular.skipped_rows import SUMMARY_NAME
 from fedsim.tabular.text_column import TextColumn
 
 Ints = npt.NDArray[np.int64]
-MissingValuePolicy = Literal["error", "drop", "impute"]
-LabelValue = str | int | float | bool
 
 MAX_CATEGORIES = 1_000
 """The largest number of distinct values in a column that is one-hot encoded."""
 MAX_NUMERIC_CATEGORIES = 20
 """A column of numbers with at most this many distinct values may hold categories."""
-MAX_LISTED_NAMES = 12
 """The maximum number of column names or labels that an error message lists."""
 _WITH_UNIT = re.compile(r"[-+]?[$€£] ?[-+]?\d[\d.,]*|[-+]?\d[\d.,]*\s?[%$€£]|\(\d[\d.,]*\)|\d[\d.,]*-")
 """A number with a percent or currency sign, or a negative number as accountants write it."""
@@ -162,12 +161,6 @@ class ParsedTable:
 
 def _take(values: npt.NDArray[Any] | None, rows: Ints) -> npt.NDArray[Any] | None:
     return None if values is None else values[rows]
-
-
-def join_names_for_message(names: Iterable[object]) -> str:
-    """Join names with commas for a message. A long list is cut short with an ellipsis."""
-    texts = [str(name) for name in names]
-    return ", ".join(texts[:MAX_LISTED_NAMES]) + (", ..." if len(texts) > MAX_LISTED_NAMES else "")
 
 
 def find_column(file: TableFile, name: str, key: str) -> int:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.reading.table_columns import ColumnError, FeatureColumn, Ints
+
+if TYPE_CHECKING:
+    from fedsim.data.reading.table_columns import FeatureColumn, Ints
 
 Fill = float | str | None
 
@@ -76,6 +78,8 @@ def compute_fill(feature: FeatureColumn, rows: Ints) -> Fill:
 
 def fit_encodings(features: Sequence[FeatureColumn], train: Ints, *, impute: bool) -> tuple[ColumnEncoding, ...]:
     """Return each column's categories and fill in the rows `train`. Raise ColumnError if it has no value there."""
+    from fedsim.data.reading.table_columns import ColumnError
+
     encodings = []
     # Reading a long column in order is several times faster.
     train = np.sort(train)

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import numpy as np
 
-from fedsim.data.reading.table_columns import ColumnError, find_column, join_names_for_message
+from fedsim.core.wording import join_names_for_message
+from fedsim.data.reading.table_columns import ColumnError, find_column
 from fedsim.data.reading.table_file import TableColumn, TableFile
 from fedsim.tabular.cells import find_matching_columns
 from fedsim.tabular.text_column import TextColumn

@@ -12,6 +12,7 @@ import numpy as np
 from fedsim.core import Examples, ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import get_behaviors
+from fedsim.core.wording import join_names_for_message
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import partition_arrays
@@ -25,7 +26,6 @@ from fedsim.data.reading.table_columns import (
     LabelColumn,
     ParsedTable,
     has_few_distinct_values,
-    join_names_for_message,
 )
 from fedsim.data.reading.table_encoding import EncodedTable, apply_encodings, compute_fill, fit_encodings
 from fedsim.data.reading.table_fingerprints import fingerprint_table

@@ -13,10 +13,12 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.normalization import ChannelStatistics
-from fedsim.data.reading.table_columns import LabelValue, MissingValuePolicy
-from fedsim.data.reading.table_order import RepeatedTimes
 from fedsim.data.time_split import SplitBy
 from fedsim.tabular.numbers import DecimalMark
+
+LabelValue = str | int | float | bool
+MissingValuePolicy = Literal["error", "drop", "impute"]
+RepeatedTimes = Literal["error", "first", "last", "mean"]
 
 
 @dataclass(frozen=True, kw_only=True)

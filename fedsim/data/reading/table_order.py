@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
 
 import numpy as np
 
+from fedsim.data.reading.table_options import RepeatedTimes
 from fedsim.tabular.numbers import Mask, Vector
 from fedsim.tabular.text_column import Ints
 
-RepeatedTimes = Literal["error", "first", "last", "mean"]
 BREAK_FACTOR = 1.5
 """A step of more than this many usual steps is a break. One missing row makes a break, and jitter does not."""
 

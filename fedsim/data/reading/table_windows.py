@@ -9,9 +9,10 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import Examples
+from fedsim.core.wording import join_names_for_message
 from fedsim.data.partitioned import Partitioned, assign_test_examples
 from fedsim.data.partitions.assignment import NO_CLIENT
-from fedsim.data.reading.table_columns import ColumnError, Ints, join_names_for_message
+from fedsim.data.reading.table_columns import ColumnError, Ints
 from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.data.reading.table_scaling import Array, list_test_rows
 from fedsim.data.time_split import TimeSplit

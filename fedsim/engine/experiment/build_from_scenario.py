@@ -49,7 +49,7 @@ from fedsim.run_folder.formats.branch import BranchPoint
 from fedsim.scenario import Scenario, add_source_locations, hash_input_files
 from fedsim.scenario.checks.probe import explain_unsupported_probe
 from fedsim.scenario.plugins import explain_plugin_or_out_of_memory_error, reject_edited_plugins
-from fedsim.strategies.gossip import Gossip, find_graph
+from fedsim.strategies.peers import is_gossip
 from fedsim.task import choose_default_loss
 
 log = logging.getLogger("fedsim")
@@ -263,7 +263,9 @@ def _assemble_experiment(
             f"participation: client {never_available[0]} has p_i = 0 ({len(never_available)} such clients in all), "
             "but the strategy divides by p_i; give every client a positive probability"
         )
-    if inputs and isinstance(strategy, Gossip):
+    if inputs and is_gossip(strategy):
+        from fedsim.strategies.gossip import find_graph
+
         # Read the graph's file now, while `build_experiment` checks for changes.
         find_graph(strategy, info, 1, present=np.zeros(0, np.int64))
     experiment = Experiment(
@@ -292,7 +294,7 @@ def _assemble_experiment(
     check_model_is_private(experiment)
     if experiment.uplink_compression_settings is not None:
         # Peers send the difference to their public copies.
-        changes = isinstance(strategy, Gossip) or uplink_compression.do_clients_upload_state_changes(
+        changes = is_gossip(strategy) or uplink_compression.do_clients_upload_state_changes(
             strategy.rule, *experiment.prepare_trial_round()
         )
         uplink_compression.check_codec(

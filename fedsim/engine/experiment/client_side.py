@@ -6,12 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from math import prod
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedsim.backends.host_checks import has_portable_build
 from fedsim.clients.custom.kernel import CustomTrainingFactory
-from fedsim.clients.custom.user_training_class import UserClassTrainingFactory
-from fedsim.clients.gossip.state import GossipSettings
 from fedsim.clients.hooks import assemble_hooks
 from fedsim.clients.hooks.round_counts import CountSteps
 from fedsim.clients.kernels.native.selection import refuse_if_required
@@ -31,7 +29,10 @@ from fedsim.pipeline.hook_list import HookList
 from fedsim.plugins.extension_point import is_users
 from fedsim.scenario import Scenario
 from fedsim.scenario.client_hooks import check_created_hooks, list_all_hooks, list_client_hooks
-from fedsim.strategies.gossip import Gossip, find_custom_average
+
+if TYPE_CHECKING:
+    from fedsim.clients.gossip.state import GossipSettings
+    from fedsim.strategies.gossip import Gossip
 
 RecordedScalars = Mapping[tuple[int, int], Any]
 """The float32 scalars (n,) that the clients sent in a run, by round and client."""
@@ -80,6 +81,8 @@ def find_custom_training(scenario: Scenario, recorded_scalars: RecordedScalars |
     if isinstance(client.work, BuiltInTraining):
         return None
     codec = scenario.uplink if client.work.sends_scalars else None
+    from fedsim.clients.custom.user_training_class import UserClassTrainingFactory
+
     return UserClassTrainingFactory(client.work, scenario.folder, codec, recorded_scalars)
 
 
@@ -148,6 +151,9 @@ def build_gossip_settings(
     has_custom_training: bool,
 ) -> GossipSettings:
     """Collect what the nodes need to run a scenario whose strategy is gossip."""
+    from fedsim.clients.gossip.state import GossipSettings
+    from fedsim.strategies.gossip import find_custom_average
+
     rule: Gossip = scenario.strategy
     personal = scenario.personal
     has_phases = personal is not None and personal.changes_training

@@ -6,6 +6,7 @@ from their arguments, and know neither each other nor the experiment.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -20,8 +21,6 @@ from fedsim.backends.host_checks import describe_build
 from fedsim.clients import gpu, reproducible_numerics
 from fedsim.clients.custom.kernel import CustomTrainingFactory
 from fedsim.clients.evaluation import Evaluator
-from fedsim.clients.gossip.node import GossipNode
-from fedsim.clients.gossip.state import GossipSettings
 from fedsim.clients.kernels.native.library import describe_library
 from fedsim.clients.node import Node
 from fedsim.clients.personal.trainer import create_trainer
@@ -82,12 +81,12 @@ from fedsim.server.base import ServerStrategy
 from fedsim.server.model import ServerModel
 from fedsim.server.sampling_variance import EstimateSamplingVariance
 from fedsim.server.steps import AggregationStep
-from fedsim.strategies.gossip import Gossip
-from fedsim.strategies.peers.shares import explain_missing_shares
+from fedsim.strategies.peers import is_gossip
 from fedsim.strategies.stock import StockFlowerStrategy
 from fedsim.task import LearningTask
 
 if TYPE_CHECKING:
+    from fedsim.clients.gossip.state import GossipSettings
     from fedsim.server.gossip import GossipStrategy
     from fedsim.server.probe import BiasVarianceProbe
 
@@ -277,7 +276,7 @@ class Experiment:
     @cached_property
     def gossip_settings(self) -> GossipSettings | None:
         """The settings that the workers need for decentralized (gossip) training, or None if the run has a server."""
-        if not isinstance(self.scenario.strategy, Gossip):
+        if not is_gossip(self.scenario.strategy):
             return None
         uplink = self.uplink_compression_settings
         if uplink is not None and uplink.codec.is_lossless(self.trainer.layout.size):
@@ -607,6 +606,8 @@ class Experiment:
         return facts, (*diagnostics.values, *test_metrics, *per_client)
 
     def _follows_gossip_shares(self) -> bool:
+        from fedsim.strategies.peers.shares import explain_missing_shares
+
         reason = explain_missing_shares(self.scenario.strategy, self.population.num_clients)
         return self.behaviors.reports_gossip_bias and reason is None
 
@@ -616,6 +617,13 @@ class Experiment:
     def can_train_on_any_host(self) -> bool:
         """Whether a client may train on another host than its node's. Flower's strategies have a node per client."""
         return not isinstance(self.scenario.strategy, StockFlowerStrategy)
+
+    def _choose_node_type(self) -> Callable[..., Node]:
+        if self.gossip_settings is None:
+            return Node
+        from fedsim.clients.gossip.node import GossipNode
+
+        return partial(GossipNode, self.gossip_settings)
 
     def build_host_plan(self, device: str | None = None, memory_folder: Path | None = None) -> HostSettings:
         """Return the settings that a worker (host) needs to train its clients.
@@ -640,7 +648,7 @@ class Experiment:
             client_state=self.client_state,
             memory_folder=memory_folder,
             client_hooks=tuple(entry.hook for entry in self.hook_list.entries),
-            node_type=Node if self.gossip_settings is None else partial(GossipNode, self.gossip_settings),
+            node_type=self._choose_node_type(),
             client_weights=self.population.weights if self.task is None else None,
             custom_training=self.custom_local_training,
             task=self.task,

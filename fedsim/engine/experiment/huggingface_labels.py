@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import TargetSpec
+from fedsim.core.wording import join_names_for_message
 from fedsim.data import Partitioned
-from fedsim.data.reading.table_columns import join_names_for_message
 from fedsim.task import Loss, choose_default_loss
 
 log = logging.getLogger(__name__)

@@ -14,7 +14,6 @@ from fedsim.participation.sampling_design import has_independent_rounds
 from fedsim.plugins.extension_point import is_users
 from fedsim.run_folder.formats.rounds import read_columns
 from fedsim.scenario.doubts import add_remedy, list_remembered_processes
-from fedsim.scenario.numerical_fixes import IS_AFFECTED
 from fedsim.server.sampling_variance import EstimateSamplingVariance
 
 MAX_SMALL_COHORTS = 0.1
@@ -44,8 +43,11 @@ def find_design_doubt(experiment: Experiment) -> str | None:
         return add_remedy(design, experiment.scenario)
     if experiment.branch is not None and experiment.branch.doubt:
         return experiment.branch.doubt
-    if not experiment.behaviors.follows_sampling_design and IS_AFFECTED["follows_sampling_design"](experiment.scenario):
-        return IGNORED_DESIGN
+    if not experiment.behaviors.follows_sampling_design:
+        from fedsim.scenario.numerical_fixes import IS_AFFECTED
+
+        if IS_AFFECTED["follows_sampling_design"](experiment.scenario):
+            return IGNORED_DESIGN
     if processes := list_remembered_processes(experiment.scenario):
         # A user's design describes one round, so only the cohorts can show how rounds are linked.
         is_cleared = all(map(is_users, processes)) and has_independent_rounds(

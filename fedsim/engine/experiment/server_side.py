@@ -26,12 +26,12 @@ from fedsim.server.buffered import BufferedStrategy
 from fedsim.server.model import ServerModel
 from fedsim.server.steps import AggregationStep
 from fedsim.server.strategy import RuleStrategy
-from fedsim.strategies.gossip import Gossip
 from fedsim.strategies.lr_rescaling import Rates
 from fedsim.strategies.stock import StockFlowerStrategy
 
 if TYPE_CHECKING:
     from fedsim.server.gossip import GossipStrategy
+    from fedsim.strategies.gossip import Gossip
 
 
 def needs_model(rule: Rule | None) -> bool:

@@ -19,8 +19,6 @@ from fedsim.core import ClientData, ScenarioError, TargetSpec
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
 from fedsim.core.model_input_fields import ATTENTION_MASK, find_input_fields
 from fedsim.data import Partitioned
-from fedsim.data.fetched.shakespeare import Shakespeare
-from fedsim.data.leaf import Leaf
 from fedsim.data.reading.target_doubts import (
     explain_doubtful_classes,
     explain_doubtful_ignore_index,
@@ -331,6 +329,9 @@ class TaskChoice:
             raise ScenarioError(f"{error}. task.loss is unset, so {self.loss.kind} was guessed: {doubt}") from error
 
     def _advise_on_token_targets(self) -> str | None:
+        from fedsim.data.fetched.shakespeare import Shakespeare
+        from fedsim.data.leaf import Leaf
+
         config = self.scenario.data
         if not isinstance(config, Text | Shakespeare | Leaf) or (output := self.run_model(self.loss)) is None:
             return None

@@ -21,7 +21,7 @@ from fedsim.server.sampling_variance import EstimateSamplingVariance
 from fedsim.server.steps import AggregationStep
 from fedsim.server.stratified_variance import MAX_STRATA
 from fedsim.server.variance_plan import guess_design, plan_estimate
-from fedsim.strategies.gossip import Gossip
+from fedsim.strategies.peers import is_gossip
 from fedsim.strategies.stock import StockFlowerStrategy
 
 
@@ -49,7 +49,7 @@ def declare_design(
 
 def explain_missing_estimate(scenario: Scenario, adapters: AdapterLayout | None) -> str | None:
     """Return why a scenario has no estimate under any rule, or None."""
-    if isinstance(scenario.strategy, Gossip):
+    if is_gossip(scenario.strategy):
         return "gossip has no server update; see the consensus distance"
     if not scenario.evaluate.update_variance:
         return "`evaluate.update_variance` is false"

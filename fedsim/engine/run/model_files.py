@@ -13,10 +13,8 @@ import numpy.typing as npt
 from fedsim.core.model_input_fields import find_input_fields
 from fedsim.core.run_files import ADAPTER_FOLDER, MERGED_MODEL_FOLDER
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.experiment.huggingface_labels import list_class_names
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
-from fedsim.models.pretrained.export import DataDescription, can_export_as_adapter, write_adapter, write_merged_model
 from fedsim.system.files import create_folder_atomically
 
 
@@ -42,6 +40,14 @@ def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[A
     have_buffers_changed = any(
         not np.array_equal(initial[name], arrays[name]) for name in layout.buffers.names if name in initial
     )
+    from fedsim.engine.experiment.huggingface_labels import list_class_names
+    from fedsim.models.pretrained.export import (
+        DataDescription,
+        can_export_as_adapter,
+        write_adapter,
+        write_merged_model,
+    )
+
     data = DataDescription(list_class_names(experiment.data), find_input_fields(experiment.data))
     for name in (ADAPTER_FOLDER, MERGED_MODEL_FOLDER):  # A resumed run replaces its earlier result.
         shutil.rmtree(folder / name, ignore_errors=True)

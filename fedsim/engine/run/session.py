@@ -17,7 +17,6 @@ from fedsim.backends.grid import HostLostError, NodeGrid
 from fedsim.backends.host_checks import NativeLibraryError
 from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 from fedsim.clients import gpu, reproducible_numerics
-from fedsim.clients.gossip.node import OWN_MODELS
 from fedsim.core import FedsimError, NonFiniteError, ScenarioError
 from fedsim.core.config.input_files import describe_input_changes, rehash_input_files
 from fedsim.core.contracts import Parameters
@@ -374,12 +373,16 @@ class RunSession:
         if not self.folder.holds_lock():
             return
         trainer, count = self.experiment.trainer, self.experiment.population.num_clients
-        layout = trainer.segments.full_layout
-        # Without a server, every tensor is a client's own.
-        models: ServerModels = [(OWN_MODELS, None)]
-        names = layout.names + layout.buffers.writable_names
+        models: ServerModels
         if isinstance(loop, ServerLoop):
             models, names = loop.strategy.list_models(loop.get_result()), trainer.personal_tensor_names
+        else:
+            from fedsim.clients.gossip.node import OWN_MODELS
+
+            # Without a server, every tensor is a client's own.
+            layout = trainer.segments.full_layout
+            models = [(OWN_MODELS, None)]
+            names = layout.names + layout.buffers.writable_names
         write_client_models(self.folder.path, trainer, loop.grid, models, count, loop.last_round, names)
 
     def _restore_training_state(

@@ -14,7 +14,7 @@ import torch
 from fedsim.core import ScenarioError
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.model_input_fields import InputField, InputFields
-from fedsim.data.reading.table_columns import join_names_for_message
+from fedsim.core.wording import join_names_for_message
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.frozen_weights import compare_frozen_weights
 from fedsim.engine.trained.model_config import load_model_config

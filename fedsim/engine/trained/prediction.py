@@ -15,13 +15,13 @@ import torch
 
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Vector
+from fedsim.core.wording import join_names_for_message
 from fedsim.data import get_catalog
 from fedsim.data.fetched.heart_disease import HeartDisease
 from fedsim.data.fetched.tables import DownloadedTable
 from fedsim.data.new_data.arrays import ARRAY_SUFFIXES, read_inputs, scale_in_batches
 from fedsim.data.new_data.table import encode_table
 from fedsim.data.reading.arrays import Array
-from fedsim.data.reading.table_columns import join_names_for_message
 from fedsim.data.reading.table_folder import FILE_COLUMN
 from fedsim.data.reading.table_options import TableOptions
 from fedsim.engine.trained.model import TrainedModel

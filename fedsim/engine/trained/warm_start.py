@@ -13,9 +13,9 @@ import numpy as np
 
 from fedsim.core import ClientData, ScenarioError
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.core.wording import join_names_for_message
 from fedsim.data import Partitioned, get_catalog
 from fedsim.data.plugin import get_split_seed_key
-from fedsim.data.reading.table_columns import join_names_for_message
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.trained.record import describe_data
 from fedsim.engine.trained.seen_examples import (

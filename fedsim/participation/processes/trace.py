@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt, Len, MinLen
@@ -16,17 +16,17 @@ from fedsim.core.client_names import ClientIds
 from fedsim.core.config.input_files import InputPath, get_cache_folder, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.rng import create_generator
-from fedsim.participation import fedscale
 from fedsim.participation.config import Participation
 from fedsim.participation.membership import GroupEnvironment
 from fedsim.participation.plugin import CustomParticipationProcess
-from fedsim.participation.traces.assignment import deal_devices, match_devices
-from fedsim.participation.traces.log import DeviceLog, read_log
 from fedsim.participation.traces.options import LogColumns, LogFormat, State, TimeUnit
 from fedsim.participation.traces.replay import AvailabilityTraceProcess as AvailabilityTraceProcess
 from fedsim.participation.traces.sessions import merge_availability_windows as merge_availability_windows
 from fedsim.tabular.numbers import DecimalMark
 from fedsim.tabular.skipped_rows import warn_about_reading
+
+if TYPE_CHECKING:
+    from fedsim.participation.traces.log import DeviceLog
 
 _TABLE_KEYS = ("columns", "online", "initially", "timeout_s", "time_unit", "time_format", "between")
 _LOG_KEYS = (*_TABLE_KEYS, "dataset", "assign", "dropouts")
@@ -99,6 +99,8 @@ class Trace(Participation):
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> AvailabilityTraceProcess:
         """Read the log and build its process. Raise ScenarioError with the line of each invalid row."""
+        from fedsim.participation.traces.assignment import deal_devices, match_devices
+
         for key, message in Trace.find_problems(self):
             raise ScenarioError(f"participation.{key}: {message}")
         log = open_log(self, world.folder, None if self.assign == "random" else world)
@@ -183,6 +185,8 @@ class Trace(Participation):
 
 def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) -> DeviceLog:
     """Read a trace's log. With `world`, FedScale's file gives one device for each client."""
+    from fedsim.participation import fedscale
+
     path = _locate(trace, folder)
     if trace.dataset is not None and not path.exists():
         remedy = f"`fedsim data get {trace.dataset}` fetches it into {path.parent}"
@@ -201,6 +205,8 @@ def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) ->
         decimal=trace.decimal,
         may_be_plain=trace.offset_s != "random" and not any(read_option(trace, key) for key in _LOG_KEYS),
     )
+    from fedsim.participation.traces.log import read_log
+
     return read_log(path, format)
 
 

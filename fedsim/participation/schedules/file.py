@@ -32,7 +32,6 @@ from fedsim.core.config.input_files import FileSignature, read_file_size_and_tim
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.participation.membership import NamedGroupEnvironment
-from fedsim.participation.schedules.matrix import read_matrix, read_matrix_as_in_0_5
 from fedsim.participation.simulator import ScheduleHash, pack_cohort_bits
 from fedsim.system.files import TEMPORARY_SUFFIX, fsync_folder, reporting_disk_errors
 
@@ -124,6 +123,8 @@ def read_schedule(
 
     A matrix's rows are matched with the clients of `world`, if it is given.
     """
+    from fedsim.participation.schedules.matrix import read_matrix, read_matrix_as_in_0_5
+
     path = Path(path)
     if path.is_dir():
         raise ScenarioError(f"{path}: is a folder, not a schedule file")

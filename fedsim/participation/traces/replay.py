@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask
-from fedsim.participation.traces.log import DeviceLog
 from fedsim.participation.traces.options import DAY_S
 from fedsim.participation.traces.sessions import Sessions
+
+if TYPE_CHECKING:
+    from fedsim.participation.traces.log import DeviceLog
 
 _BLOCK_CELLS = 1 << 14
 _ALL = slice(None)

@@ -11,7 +11,7 @@ from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.scenario import Scenario
 from fedsim.scenario.checks.memory_warnings import find_ineffective_memory_options
-from fedsim.strategies.gossip import Gossip
+from fedsim.strategies.peers import is_gossip
 
 _MEMORY_SWITCHES = ("client.lr_decay", "client.schedule", "client.hooks", "uplink", "strategy.correction")
 
@@ -22,7 +22,7 @@ IdleOption = tuple[str, tuple[str, ...], str]
 def explain_idle_option(scenario: Scenario, key: str, tuned: Collection[str], behaviors: Behaviors) -> str | None:
     """Return why a key has no effect, or None if it has one, or may get one from another of the `tuned` keys."""
     # Gossip had no `cutoff` to tune before it had `balance`.
-    is_later = key == "strategy.cutoff" and isinstance(scenario.strategy, Gossip) and not behaviors.offers_balance
+    is_later = key == "strategy.cutoff" and is_gossip(scenario.strategy) and not behaviors.offers_balance
     if not (behaviors.skips_idle_options or is_later):
         return None
     for idle, switches, reason in _list_idle_options(scenario, key.partition(".")[0]):
@@ -49,7 +49,7 @@ def _list_idle_options(scenario: Scenario, section: str) -> Iterator[IdleOption]
 
 
 def _list_idle_rule_options(rule: object) -> Iterator[IdleOption]:
-    if isinstance(rule, Gossip):
+    if is_gossip(rule):
         if read_option(rule, "balance") == "none":
             yield "cutoff", ("balance", "preset"), "`balance` is none"
         if rule.correction == "none":

@@ -19,7 +19,7 @@ from fedsim.scenario.checks.features import Key
 from fedsim.scenario.checks.needs import TAGS, walk_availability, walk_configs
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.strategies.gossip import Gossip
+from fedsim.strategies.peers import is_gossip
 from fedsim.strategies.shorthands.base import FedAvgVariant
 
 WITHOUT_DELTA = "the run works without `privacy.delta`, and then reports no epsilon"
@@ -74,7 +74,7 @@ def check_one_source_of_noise(privacy: Any, strategy: Any) -> ProblemIterator:
 @register_check("privacy.budget", for_each_strategy=True)
 def check_available_clients_train(strategy: Any) -> ProblemIterator:
     """Reject a budget if availability does not tell how often a client trains."""
-    if isinstance(strategy, Gossip) and strategy.asynchronous is not None:
+    if is_gossip(strategy) and strategy.asynchronous is not None:
         text = "lets available clients skip rounds, but `privacy.budget` counts every round; remove one of them"
         yield ("strategy", "asynchronous"), text
 

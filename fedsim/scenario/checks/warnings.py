@@ -10,7 +10,6 @@ from fedsim.compat.name_clashes import read_option
 from fedsim.compression.none import NoCompression
 from fedsim.core import Problem, Strategy
 from fedsim.core.contracts import Ids
-from fedsim.data.reading.table_checks import find_order_warnings
 from fedsim.data.table import Table
 from fedsim.data.text import Text
 from fedsim.scenario.checks.consistency import predict_environment
@@ -33,7 +32,7 @@ from fedsim.scenario.lost_values import find_lost_values
 from fedsim.scenario.scenario import Scenario, Variant
 from fedsim.scenario.yaml_tree import find_yaml_node_at_path, find_yaml_node_or_ancestor
 from fedsim.strategies import get_catalog
-from fedsim.strategies.gossip import Gossip
+from fedsim.strategies.peers import is_gossip
 
 FLOWER_ADAPTIVE_CLIPPING = (
     "DifferentialPrivacyClientSideAdaptiveClipping",
@@ -113,15 +112,10 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
     if isinstance(uplink, NoCompression) and uplink.feedback != "none":
         yield ("uplink", "feedback"), "has no effect, because codec is none"
     is_lossy = uplink is not None and not uplink.is_lossless(HUGE_VECTOR_SIZE)
-    if (
-        is_lossy
-        and isinstance(rule, Gossip)
-        and rule.consensus_lr == 1
-        and not rule.was_key_set_by_user("consensus_lr")
-    ):
+    if is_lossy and is_gossip(rule) and rule.consensus_lr == 1 and not rule.was_key_set_by_user("consensus_lr"):
         text = "gossip with a lossy codec can diverge at the default of 1"
         yield ("strategy", "consensus_lr"), f"{text}; set it, for example to 0.2 for top-10 %"
-    if isinstance(rule, Gossip):
+    if is_gossip(rule):
         yield from find_ineffective_gossip_options(rule)
         if scenario.server.average_rounds is not None:
             yield ("server", "average_rounds"), "has no effect on gossip, which keeps its own mean over the clients"
@@ -276,6 +270,8 @@ def find_setting_warnings(scenario: Scenario, *, single_run: bool = False) -> It
         in_table = scenario.data.find_warnings_in(scenario.folder, scenario.seed, scenario.loss_target_kind)
         notices += [(("data", key), text) for key, text in in_table]
         validates = scenario.validation is not None or (scenario.tune is not None and not single_run)
+        from fedsim.data.reading.table_checks import find_order_warnings
+
         in_table = find_order_warnings(scenario.data, scenario.folder, has_validation=validates)
         notices += [(("data", key), text) for key, text in in_table]
     if scenario.model.name == "huggingface" and _dataset_uses_character_tokens(scenario.data):

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedsim.compat.name_clashes import read_option
 from fedsim.compat.signatures import find_own_callers, get_function, list_users_members
 from fedsim.compression.none import NoCompression
 from fedsim.core import LocalTrainingConfig
-from fedsim.graphs.sampled import TopologyAmongPresent
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
-from fedsim.strategies.gossip import Gossip, list_mean_changes
+from fedsim.strategies.peers import is_gossip
+
+if TYPE_CHECKING:
+    from fedsim.strategies.gossip import Gossip
 
 _USE_AVERAGE = "to change the merge, give `strategy.average` a function of (models, weights)"
 _USE_TOPOLOGY = "to change the graph, give `strategy.topology` a function of (round, present)"
@@ -24,7 +26,7 @@ _UNCALLED_METHODS = {
 @register_check("strategy.tracking", for_each_strategy=True)
 def check_tracking_uses_plain_sgd(strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Require SGD without momentum, because z_i must be the mean of the steps' gradients."""
-    if not isinstance(strategy, Gossip) or not strategy.tracking:
+    if not is_gossip(strategy) or not strategy.tracking:
         return
     text = "strategy.tracking reads the mean gradient from the update, which needs SGD without momentum"
     if client.optimizer != "sgd":
@@ -36,7 +38,7 @@ def check_tracking_uses_plain_sgd(strategy: Any, client: LocalTrainingConfig) ->
 @register_check("uplink", for_each_strategy=True)
 def check_compressed_gossip(strategy: Any, uplink: Any) -> ProblemIterator:
     """Reject what the public copies of CHOCO-SGD replace or cannot follow."""
-    if not isinstance(strategy, Gossip) or uplink is None:
+    if not is_gossip(strategy) or uplink is None:
         return
     if uplink.feedback != "none":
         text = "gossip compresses the difference to a public copy, which already feeds the error back"
@@ -44,6 +46,8 @@ def check_compressed_gossip(strategy: Any, uplink: Any) -> ProblemIterator:
     if strategy.asynchronous is not None and not isinstance(uplink, NoCompression):
         text = "with lost or delayed messages, the neighbors' copies of a compressed model would disagree"
         yield ("strategy", "asynchronous"), f"{text}; remove this key or `uplink`"
+    from fedsim.strategies.gossip import list_mean_changes
+
     for key, remedy in () if isinstance(uplink, NoCompression) else list_mean_changes(strategy):
         text = "does not keep the mean of all models, on which compressed gossip relies"
         yield ("strategy", key), f"{text}; {remedy}, or remove `uplink`"
@@ -51,6 +55,9 @@ def check_compressed_gossip(strategy: Any, uplink: Any) -> ProblemIterator:
 
 def find_ineffective_gossip_options(rule: Gossip) -> ProblemIterator:
     """Yield a warning for each option, and each method of a subclass, that will not change the run."""
+    from fedsim.graphs.sampled import TopologyAmongPresent
+    from fedsim.strategies.gossip import Gossip
+
     if read_option(rule, "balance") == "none" and read_option(rule, "cutoff") != Gossip.cutoff:
         yield ("strategy", "cutoff"), "has no effect without `balance: intervals`"
     remedies = dict(_UNCALLED_METHODS)
