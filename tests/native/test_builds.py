@@ -205,3 +205,11 @@ def test_another_build_gives_the_same_bits(compiler, flags, emulator, seeds, tmp
         # Few of the usual layers fill wide vectors.
         with patch("tests.native.networks.WIDTHS", (6, 16, 16, 24, 32, 48, 64)):
             assert_replays([program, "wide"], list_seeds(seeds // 4), skips_scratch=True)
+
+
+@pytest.mark.slow
+def test_the_sums_of_a_lane_pass_the_sanitizers(tmp_path):
+    sources = [Path(__file__).with_name("lanes.c"), build.SOURCES / "sums.c"]
+    flags = [*build.FLAGS, *WARNINGS, *VECTORS, *SANITIZERS]
+    subprocess.run(["cc", *flags, *sources, "-o", tmp_path / "lanes"], check=True)
+    subprocess.run([tmp_path / "lanes"], check=True)
