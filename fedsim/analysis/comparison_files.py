@@ -26,7 +26,13 @@ from fedsim.system.files import atomic_write
 CSV_FILE, JSON_FILE, PNG_FILE, HTML_FILE = "comparison.csv", "comparison.json", "comparison.png", "comparison.html"
 PDF_FILE, PICTURE_FILE = "comparison.pdf", "tuning.png"
 TEX_FILE, MARKDOWN_FILE, TABLE_CSV_FILE = "table.tex", "table.md", "table.csv"
-REPORT_LIBRARIES = ("pandas", "scipy.stats", "matplotlib.backends.backend_pdf", "fedsim.analysis.render.layout")
+REPORT_LIBRARIES = (
+    "pandas",
+    "scipy.stats",
+    "matplotlib.backends.backend_pdf",
+    "fedsim.analysis.render.layout",
+    "fedsim.analysis.report_imports",
+)
 """The libraries needed to write the files. Importing them takes as long as writing, so callers may preload them."""
 
 

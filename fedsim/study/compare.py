@@ -95,6 +95,9 @@ class _SettingPlan:
         )
         return [(run.entry, run) for run in runs]
 
+    def is_tuned(self, label: str) -> bool:
+        return self.tuning is not None and label in self.tuning.best_settings_by_method
+
     def announce(self, callback: RunCallback | None) -> RunCallback:
         """Wrap a callback, so that the labels it gets name the setting."""
         suffix = f", {self.setting.label}" if self.setting.values else ""
@@ -312,8 +315,13 @@ def _run_seeds(
             next_to_report += 1
 
     def start(finished: dict[int, RunResult], jobs: JobsByIndex) -> None:
-        first_seed = [run for run in runs if run.scenario.seed == study.seeds[0]]
-        if jobs and not validate_runs_in_worker(first_seed, jobs, runner.parallel, runner.signals, REPORT_LIBRARIES):
+        # A tuned entry has shown in its trials that its data and model load.
+        untried = [run for part, label, run in plan if run.scenario.seed == study.seeds[0] and not part.is_tuned(label)]
+        if (
+            jobs
+            and untried
+            and not validate_runs_in_worker(untried, jobs, runner.parallel, runner.signals, REPORT_LIBRARIES)
+        ):
             with SequentialScenarioRunner(runner.signals) as validator:
                 for part in parts:
                     _validate_scenarios_with_data(validator, study.seeds[0], part.scenarios, part.input_hashes)
