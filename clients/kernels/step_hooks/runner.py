@@ -109,10 +109,12 @@ class LaneHooks(LaneInputs):
             self._add_reports(rows, reports)
 
     def _add_reports(self, rows: list[int], reports: Reports) -> None:
+        # A list as an index takes longer than a small model's step.
+        index = slice(rows[0], rows[0] + 1) if len(rows) == 1 else rows
         for name, values in reports.items():
             if name not in self._sums:
                 self._sums[name] = values.new_zeros((len(self.clients), *values.shape[1:]))
-            self._sums[name][rows] += values
+            self._sums[name][index] += values
 
     def read_reports(self) -> dict[str, npt.NDArray[Any]] | None:
         """Return the reported sums, each with one row per client."""
