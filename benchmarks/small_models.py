@@ -1,7 +1,7 @@
 """Time the README's scenarios, with default settings, beside an earlier release.
 
     git worktree add --detach /tmp/other 5fb60a85 && python -P /tmp/other/clients/kernels/native/build.py
-    python -m benchmarks.small_models --other /tmp/other [--parts round start comparison] [--turns 3] [--jax] [--save]
+    python -m benchmarks.small_models --other /tmp/other [--parts round start ...] [--turns 3] [--jax] [--save]
 
 Both checkouts run in this environment, in turn, on the other checkout's scenario files. A ratio is the turns' median.
 
@@ -9,6 +9,7 @@ Both checkouts run in this environment, in turn, on the other checkout's scenari
   of FedAvg of the same size (`benchmarks.jax_round`), which needs `pip install jax`.
 - `start`: the whole command `fedsim run` for one round of the quickstart, and `python -c "import torch"`.
 - `comparison`: the whole command `fedsim compare` for first-comparison.yaml.
+- `methods`: the median round of the quickstart with a method that needs Python in each step.
 - `check` and `ci`, only on request: each checkout's own `./check` or `.ci/run`, once, with its output. `ci` also gives
   the time that the `./check` within it prints.
 
@@ -18,6 +19,7 @@ Times are wall times. On a busy machine, `--cpu` gives a rough idea; it misses w
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import re
 import subprocess
@@ -34,13 +36,30 @@ import numpy as np
 from benchmarks.report import publish, table
 
 HERE = Path(__file__).resolve().parents[1]
-PARTS = ("round", "start", "comparison")
+PARTS = ("round", "start", "comparison", "methods")
 GATES = {"check": "./check", "ci": ".ci/run"}
 _ROUNDS = """
 import sys, time, fedsim
 clock, ends = getattr(time, sys.argv[1]), {}
 fedsim.run(sys.argv[2], callbacks=lambda round, _: ends.update({round: clock()}))
 print((ends[280] - ends[20]) / 260)
+"""
+METHODS = {
+    "Oort, 10 clients": {"participation": {"kind": "full", "select": {"how": "oort", "size": 10}}},
+    "Oort, 30 clients on one node": {
+        "participation": {"kind": "full", "select": {"how": "oort", "size": 30}},
+        "engine__nodes": 1,
+    },
+    "Per-FedAvg": {"personal": "per_fedavg"},
+    "APFL": {"personal": "apfl"},
+}
+_METHOD_ROUNDS = """
+import json, sys, time, fedsim, numpy
+clock = getattr(time, sys.argv[1])
+for overrides in json.loads(sys.argv[3]):
+    ends = []
+    fedsim.run(sys.argv[2], rounds=19, strategy="fedavg", callbacks=lambda *_: ends.append(clock()), **overrides)
+    print(numpy.median(numpy.diff(ends)))
 """
 _JAX_ROUNDS = """
 import sys, time
@@ -75,9 +94,10 @@ class Checkout:
     def time_fedsim(self, *arguments: str | Path) -> float:
         return self.time_command(sys.executable, "-m", "fedsim", *arguments)
 
-    def time_round(self, program: str, *arguments: Path) -> float:
+    def time_round(self, program: str, *arguments: str | Path) -> np.ndarray:
+        """Return the one or more times that a program prints, in milliseconds."""
         clock = "process_time" if self.counts_cpu else "perf_counter"
-        return 1000 * float(self.call(sys.executable, "-c", program, clock, *arguments))
+        return 1000 * np.loadtxt(self.call(sys.executable, "-c", program, clock, *arguments).splitlines())
 
     def time_gate(self, script: str) -> dict[str, float]:
         # CI installs its own clone, which the checkout must not hide.
@@ -99,8 +119,8 @@ class Checkout:
         return os.times().children_user + os.times().children_system if self.counts_cpu else time.perf_counter()
 
 
-def take_turns(turns: int, *timers: Callable[[], float]) -> np.ndarray:
-    """Return the times (timers, turns)."""
+def take_turns(turns: int, *timers: Callable[[], float | np.ndarray]) -> np.ndarray:
+    """Return the times (..., timers, turns)."""
     return np.array([[timer() for timer in timers] for _ in range(turns)]).T
 
 
@@ -140,9 +160,13 @@ def main() -> None:
     if "comparison" in options.parts:
         timers = [partial(checkout.time_fedsim, "compare", comparison) for checkout in both]
         rows.append(describe("`first-comparison.yaml`, s", *take_turns(options.turns, *timers)))
+    if "methods" in options.parts:
+        overrides = json.dumps([*METHODS.values()])
+        timers = [partial(checkout.time_round, _METHOD_ROUNDS, quickstart, overrides) for checkout in both]
+        for name, times in zip(METHODS, take_turns(options.turns, *timers), strict=True):
+            rows.append(describe(f"A round with {name}, ms", *times))
     for script in (GATES[part] for part in options.parts if part in GATES):
-        # A failure of this release should show before the other's half hour.
-        own_times, other_times = own.time_gate(script), other.time_gate(script)
+        other_times, own_times = other.time_gate(script), own.time_gate(script)
         rows += [describe(f"`{name}`, s", np.array(other_times[name]), np.array(own_times[name])) for name in own_times]
     header = ["CPU time" if options.cpu else "Wall time", "Other", "This release", "Speed"]
     publish("Small models", table(header, rows), options.save)
