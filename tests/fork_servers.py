@@ -19,6 +19,7 @@ from fedsim.system.signals import EXIT_CODES
 PRELOADED = (
     *(__name__, COMMANDS_MODULE, PRELOAD_MODULE, "fedsim.api", "fedsim.cli", "fedsim.backends.flower.app_run"),
     *("fedsim.scenario.checks.strategy.corrections", "flwr.serverapp.strategy", "pandas", "sqlite3"),
+    *("fedsim.analysis.report_imports", "fedsim.engine.gossip.loop", "fedsim.data.reading.table_checks"),
     "torch._dynamo",  # Every optimizer of `torch.optim` imports it.
 )
 
