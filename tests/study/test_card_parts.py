@@ -400,3 +400,13 @@ def test_progress_counts_only_the_rounds_of_this_call(tmp_path):
     progress.report()
     progress.finish(tmp_path)
     assert [text.split()[:3] for text in messages] == [["0", "of", "80"], ["10", "of", "80"], ["30", "of", "80"]]
+
+
+def test_progress_ignores_an_earlier_run_and_keeps_one_that_is_ending(tmp_path):
+    messages = []
+    progress = Progress(messages.append, 100)
+    progress.add(tmp_path, 50, resumes=False)
+    for rounds in (50, 10, 50):
+        (tmp_path / "rounds.csv").write_text("\n" * (1 + rounds))
+        progress.report()
+    assert [text.split()[0] for text in messages] == ["0", "10", "50"]

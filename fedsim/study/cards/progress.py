@@ -24,6 +24,7 @@ class Progress:
         self._began = monotonic()
         self._expected: dict[Path, range] = {}
         self._finished: set[Path] = set()
+        self._seen_unfinished: set[Path] = set()
 
     def expect(self, rounds: int) -> None:
         """Expect this many rounds beyond those of the runs that were added."""
@@ -47,17 +48,23 @@ class Progress:
     def report(self) -> None:
         """Report the rounds that are done, and the time left at the rate so far."""
         expected = dict(self._expected)
-        done = 0
-        for folder, rounds in expected.items():
-            count = 0 if folder in self._finished else count_lines(folder)
-            # A whole run that has not been reported as finished is an earlier one, which will be overwritten.
-            done += len(rounds) if folder in self._finished else (count - rounds.start) * (count in rounds)
+        done = sum(self._count_done(folder, rounds) for folder, rounds in expected.items())
         total = max(self._planned, sum(map(len, expected.values())))
         if 0 < done < total:
             left = (monotonic() - self._began) * (total - done) / done
             self._report(f"{done:,} of {total:,} rounds ({done / total:.0%}), about {format_duration(left)} left")
         elif expected and not done:
             self._report(f"0 of {total:,} rounds after {format_duration(monotonic() - self._began)}")
+
+    def _count_done(self, folder: Path, rounds: range) -> int:
+        if folder in self._finished:
+            return len(rounds)
+        count = count_lines(folder)
+        if count < rounds.stop:
+            self._seen_unfinished.add(folder)
+            return max(0, count - rounds.start)
+        # A run that has always been whole is an earlier one, which will be overwritten.
+        return len(rounds) if folder in self._seen_unfinished else 0
 
     @contextmanager
     def reporting(self) -> Iterator[None]:
