@@ -44,6 +44,7 @@ ROUNDING = re.compile(
 """The differences that another processor may cause."""
 
 
+@cache
 def stored_names(release: str) -> list[str]:
     with tarfile.open(RELEASES / release / "stored.tar.xz") as archive:
         return sorted(Path(name).name for name in archive.getnames() if Path(name).parent.name == "expected")

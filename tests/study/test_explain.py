@@ -1,6 +1,7 @@
 """`fedsim explain` changes only who takes part when, and blames the right cause."""
 
 import json
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -222,3 +223,16 @@ def test_a_shuffle_that_would_change_something_else_is_refused(key, explain, tmp
     with pytest.raises(ScenarioError, match=f"{key}: `explain`"):
         explain(REFUSED[key])
     assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.parametrize("method", ["FedAvg", "FedVARP"])
+def test_the_manuals_table_of_the_phones_follows_from_its_scores(method):
+    docs = Path(__file__).parents[2] / "docs"
+    runs = pd.read_csv(docs / "cards/real-fleet-explanation.csv")
+    scores = runs[runs.method == method].pivot(index="seed", columns="schedule", values="score")
+    cells = [method, f"{scores.actual.mean():.3f}"]
+    for gains in (scores.shuffled_rounds - scores.actual, scores.shuffled_clients - scores.shuffled_rounds):
+        # Bonferroni's correction covers two costs and their difference, for two methods.
+        low, high = stats.ttest_1samp(gains, 0).confidence_interval(1 - 0.05 / 6)
+        cells += [f"{gains.mean():+.3f}", f"[{low:+.3f},", f"{high:+.3f}]"]
+    assert cells in [line.split() for line in (docs / "explanation/rare-clients.md").read_text().splitlines()]
