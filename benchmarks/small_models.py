@@ -166,7 +166,8 @@ def main() -> None:
         for name, times in zip(METHODS, take_turns(options.turns, *timers), strict=True):
             rows.append(describe(f"A round with {name}, ms", *times))
     for script in (GATES[part] for part in options.parts if part in GATES):
-        other_times, own_times = other.time_gate(script), own.time_gate(script)
+        # A failure of this release should show before the other's half hour.
+        own_times, other_times = own.time_gate(script), other.time_gate(script)
         rows += [describe(f"`{name}`, s", np.array(other_times[name]), np.array(own_times[name])) for name in own_times]
     header = ["CPU time" if options.cpu else "Wall time", "Other", "This release", "Speed"]
     publish("Small models", table(header, rows), options.save)
