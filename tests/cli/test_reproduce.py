@@ -231,9 +231,11 @@ def stand_ins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("stand_ins")
-def test_every_card_loads_in_both_forms() -> None:
-    for name in list_builtin_cards():
-        assert load_paper_reproduction_card(name).name == name
+def test_every_card_without_results_loads_in_both_forms() -> None:
+    for name, path in list_builtin_cards().items():
+        # The test of the shipped results loads the other cards, but Shakespeare only in the recorded edition.
+        if "shakespeare" in name or not (path.parent / f"results/{name}.jsonl").exists():
+            assert load_paper_reproduction_card(name).name == name
 
 
 @pytest.mark.usefixtures("stand_ins")
@@ -248,6 +250,7 @@ def test_shipped_results_have_the_protocols_of_their_cards():
         saved = json.loads((Path(__file__).parents[2] / f"docs/cards/{file.stem}.json").read_text())
         assert sorted(run["protocol"] for run in saved["runs"]) == sorted(record.protocol for record in records)
         scenario = load_paper_reproduction_card(file.stem, saved["changed"])
+        assert scenario.name == file.stem
         # A search, and the scenario that it chooses, follow from the recorded trials.
         results = {record.protocol: record.as_result(Path()) for record in records}
         planned = set()

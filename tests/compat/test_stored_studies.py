@@ -15,11 +15,13 @@ from fedsim.analysis.cards.files import read_card_json
 from fedsim.cli import main
 from fedsim.run_folder.metadata import RunMetadata
 from tests.compat.freeze import RELEASES
+from tests.engine.matrix import full_except
 
 pytestmark = pytest.mark.slow
 
 Unpack = Callable[[str], Path]
-each_release = pytest.mark.parametrize("release", sorted(path.name for path in RELEASES.iterdir()))
+VERSIONS = sorted(path.name for path in RELEASES.iterdir())
+each_release = pytest.mark.parametrize("release", VERSIONS)
 
 
 @pytest.fixture(autouse=True)
@@ -65,7 +67,7 @@ def test_an_interrupted_study_continues(release: str, unpack: Unpack) -> None:
     assert compare() == [True] * 4
 
 
-@each_release
+@pytest.mark.parametrize("release", full_except(VERSIONS, VERSIONS[0], VERSIONS[-1]))
 def test_other_settings_are_another_study(release: str, unpack: Unpack) -> None:
     unpack(release)
     (study,) = Path("runs").glob("compare-compare-*")

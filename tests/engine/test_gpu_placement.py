@@ -98,7 +98,7 @@ def test_outdated_cuda_driver_is_reported(monkeypatch):
         ("run", "a.yaml"),
         ("compare", "a.yaml", "--strategies", "fedavg,fedstale"),
         ("sweep", "a.yaml", "--set", "sweep={seed: [1, 2]}"),
-        ("reproduce", "fedvarp-digits", "--quick"),
+        pytest.param(("reproduce", "fedvarp-digits", "--quick"), marks=pytest.mark.full),
     ],
     ids=lambda arguments: arguments[0],
 )

@@ -15,6 +15,7 @@ from fedsim.clients.kernels.native.network import Network, Sgd
 from fedsim.clients.training_timeout import ClientTimeoutError, enforce_deadline
 from fedsim.core import CapacityError, ScenarioError
 from fedsim.core.errors import NonFiniteError
+from tests.engine.matrix import full_except
 from tests.native.networks import open_network
 
 pytestmark = pytest.mark.slow
@@ -188,7 +189,7 @@ def test_a_tiny_model_agrees_with_the_lanes_of_pytorch(run):
     assert_runs_agree(ours, theirs)
 
 
-@pytest.mark.parametrize("method", ["moon", "adam"])
+@pytest.mark.parametrize("method", full_except(["moon", "adam"], "adam"))
 def test_hosts_and_a_resumed_run_give_the_same_bits(method, run, quick_hosts):
     settings = METHODS[method][1] | {"checkpoint": {"every": 1}}
     expected = read_model(run(**settings)).tobytes()

@@ -13,6 +13,7 @@ import pytest
 
 from fedsim.clients.kernels.native.build import find_compiler
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
+from tests.engine.matrix import full_except
 
 ROOT = Path(__file__).parents[2]
 STORED_RUN = "tests/compat/test_stored_runs.py::test_a_stored_run_verifies_and_resumes_to_the_result_of_its_release"
@@ -74,7 +75,7 @@ sys.exit(pytest.main(["-q", "-n0", "-p", "no:cacheprovider", "--tb=short", *sys.
         pytest.param(README, id="readme", marks=LONG),
     ],
 )
-@pytest.mark.parametrize("pretend", [pretend_other_vendor, turn_vectors_off])
+@pytest.mark.parametrize("pretend", full_except([pretend_other_vendor, turn_vectors_off], 0))
 def test_bits_and_stored_runs_hold(pretend, selection, tmp_path):
     has_avx2 = set_reproducible_numerics()["cpu_capability"] in ("AVX2", "AVX512")
     if pretend is pretend_other_vendor and not (has_avx2 and platform.system() == "Linux"):

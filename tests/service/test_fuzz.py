@@ -63,7 +63,7 @@ def test_every_operation_is_fuzzed(operations: dict[str, schemathesis.schemas.AP
     assert sorted(operations) == OPERATIONS
 
 
-@pytest.mark.parametrize("examples", [8, pytest.param(25, marks=pytest.mark.full)])
+@pytest.mark.parametrize("examples", [5, pytest.param(25, marks=pytest.mark.full)])
 @pytest.mark.parametrize(("label", "mode"), CASES)
 def test_responses_match_the_openapi_document(
     operations: dict[str, schemathesis.schemas.APIOperation],

@@ -1,6 +1,7 @@
 """The race behind `tune.budget`, on made-up scores and on recorded lattices."""
 
 from dataclasses import replace
+from functools import cache
 from math import log2, nan
 from statistics import fmean
 
@@ -9,11 +10,12 @@ import pytest
 
 from benchmarks.lattice import train_lattice
 from benchmarks.tuning import COMMON, SCENARIOS, train
-from benchmarks.tuning_replay import KNOWN, LAST, README, RECORDS, load_lattices, replay_all, tabulate
+from benchmarks.tuning_replay import KNOWN, LAST, PARTS, README, RECORDS, load_lattices, replay_all, tabulate
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.scenario import from_dict
 from fedsim.study.search import race
 from fedsim.study.search.pattern import Axis, Space
+from tests.engine.matrix import full_except
 
 RATES = Space([Axis((1.0,)), Axis((1.0,))])
 ACCURACY = race.Scale(0.1, 1.0)
@@ -118,9 +120,14 @@ def test_on_the_recorded_mlp_no_method_ends_below_its_start_on_average_or_at_cha
         assert not any(one.is_at_chance for one in raced)
 
 
+@cache
+def replay_part(part):
+    return [one for lattice in load_lattices() if lattice.part == part for one in replay_all(lattice)]
+
+
 @pytest.mark.slow
 def test_on_the_first_held_out_seeds_the_race_seldom_spoils_a_good_start_and_leads_over_all_starts():
-    outcomes = [one for lattice in load_lattices() if lattice.part == KNOWN for one in replay_all(lattice)]
+    outcomes = replay_part(KNOWN)
     raced, pattern = ([one for one in outcomes if one.search == name] for name in ("race", "pattern"))
     assert fmean(one.gain < -3 for one in raced if one.offset == 0) <= 0.02
     assert fmean(one.gain for one in raced) >= fmean(one.gain for one in pattern)
@@ -128,10 +135,10 @@ def test_on_the_first_held_out_seeds_the_race_seldom_spoils_a_good_start_and_lea
 
 
 @pytest.mark.slow
-def test_the_published_table_is_that_of_the_replay():
-    outcomes = [one for lattice in load_lattices() for one in replay_all(lattice)]
-    rows = [line for line in tabulate(outcomes).splitlines() if "%" in line]
-    assert len(rows) == 9
+@pytest.mark.parametrize("part", full_except(PARTS, KNOWN))
+def test_the_published_table_is_that_of_the_replay(part):
+    rows = [line for line in tabulate(replay_part(part)).splitlines() if "%" in line]
+    assert len(rows) == 3
     assert "\n".join(rows) in RECORDS.with_name("results.md").read_text()
 
 
