@@ -112,7 +112,7 @@ CHANGES = {
         {("by role", None): Measure(LINES, "by role", _final)},
     ),
     "karimireddy2022-mnist": (
-        "the authors' starts, frozen masks",
+        "the authors' initial models and targets, frozen masks",
         {("median", None): Measure(STARTS, "frozen masks", _last_five, 3)},
     ),
     "guo2025-mnist": (

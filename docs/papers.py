@@ -287,9 +287,9 @@ def _count_experiments(results: Mapping[str, Result]) -> str:
         "with tolerances that we fixed beforehand, mostly at three points of accuracy or less.\n"
         f"Of these, {len(met)} matched at once, and {len(bounded)} passed the weaker test of needing at most the "
         f"published number of rounds ({', '.join(bounded)}).\n"
-        f"We count {len(changed)} apart, where the match came only after we had seen a miss and changed the comparison "
+        f"In {len(changed)} more, the match came only after we had seen a miss and changed the comparison "
         f"({', '.join(changed)}).\n"
-        f"In {len(missed)}, an accuracy is still outside its tolerance ({', '.join(missed)}); "
+        f"In the remaining {len(missed)}, an accuracy is still outside its tolerance ({', '.join(missed)}); "
         "that page says what is known about the causes, and where our curves differ from FedVARP's."
     )
 
