@@ -361,7 +361,7 @@ def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]
     quick = " --quick" if result["form"] == "quick" else ""
     options = "".join(f" --set {text}" for text in result["changed"] if not text.startswith("seeds "))
     yield f"## {name}"
-    yield f"{escape_markdown(result['title'])}."
+    yield f"{escape_markdown(result['title']).removesuffix('.')}."
     yield f"    fedsim reproduce {name}{quick}{options}"
     first = next(other for other in results if other["source"] == source)
     if first is result:
