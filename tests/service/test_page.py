@@ -372,6 +372,28 @@ def test_seeds_become_a_band_and_differences_are_paired(page: Page, site: str, s
     expect(page.locator("#differences tbody tr")).to_have_count(1)
 
 
+def test_the_page_that_is_left_cannot_undo_a_navigation(page, site):
+    page.goto(f"{site}/#/runs/fedavg-1")
+    page.wait_for_selector(".scatterlayer .trace")
+    # Like a late reply, the change makes the page write its address before the browser reports the navigation.
+    leave = "axis => { location.hash = '#/runs/live'; axis.dispatchEvent(new Event('change')); }"
+    page.get_by_label("X axis").evaluate(leave)
+    expect(page.locator(".title")).to_contain_text("digits live")
+    assert "#/runs/live" in page.url
+
+
+def test_a_live_update_does_not_swallow_a_click(page, site, site_store):
+    run = add_run(site_store, 10)
+    page.goto(f"{site}/#/compare?run={run}&run=fedstale-1")
+    expect(page.locator(".tall .scatterlayer .trace")).to_have_count(2)
+    page.get_by_label("Remove FedStale").hover()
+    with page.expect_request("**/api/charts?*"):
+        page.mouse.down()
+    page.wait_for_timeout(1000)  # Time for the update that must not be drawn yet.
+    page.mouse.up()
+    expect(page.locator(".chips li")).to_have_count(1)
+
+
 def test_metrics_are_found_added_and_smoothed(page, site, shoot):
     page.goto(f"{site}/#/compare?run=fedavg-1&run=fedstale-1")
     page.get_by_role("button", name="Metrics").click()

@@ -71,6 +71,14 @@ export function showConnectionState(text, lost = false) {
   node.classList.toggle("lost", lost);
 }
 
+// A reply redraws controls, and a click is lost if its control is replaced between press and release.
+async function clickFinished() {
+  const deadline = performance.now() + 5000; // a control can stay active after it was dragged
+  while (document.querySelector(":is(a, button, summary, [type=checkbox]):active") && performance.now() < deadline) {
+    await new Promise((resolve) => setTimeout(resolve, 30));
+  }
+}
+
 // Fetch JSON. On failure, throw an Error with a message for the user.
 export async function fetchJson(path) {
   let response;
@@ -81,6 +89,7 @@ export async function fetchJson(path) {
   }
   if (response.status === 401) throw new Error("The service requires a token. Reload this page to enter it.");
   const content = await response.json().catch(() => ({}));
+  await clickFinished();
   if (!response.ok) {
     const detail = Array.isArray(content.detail) ? content.detail.map((one) => `${one.at}: ${one.problem}`).join("; ") : content.detail;
     throw Object.assign(new Error(detail || `The service returned status ${response.status}.`), { status: response.status });

@@ -51,7 +51,12 @@ function route() {
 setTheme(preferredTheme() === "dark");
 button.addEventListener("click", toggleTheme);
 prefersDark.addEventListener("change", () => setTheme(preferredTheme() === "dark"));
-window.addEventListener("hashchange", () => { route(); window.scrollTo(0, 0); });
+window.addEventListener("hashchange", (event) => {
+  // This event is queued, so the page that is being left may have written its own address back meanwhile.
+  if (location.href !== event.newURL) history.replaceState(null, "", event.newURL);
+  route();
+  window.scrollTo(0, 0);
+});
 document.getElementById("skip").addEventListener("click", (event) => { event.preventDefault(); main.focus(); });
 document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || /^(INPUT|SELECT|TEXTAREA)$/.test(event.target.tagName)) return;
