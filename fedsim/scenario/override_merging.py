@@ -23,7 +23,7 @@ from fedsim.scenario.tree_walking import (
     get_type_at_dotted_key,
     replace_at_path,
 )
-from fedsim.scenario.validation import ValidationContext, validate_yaml_node
+from fedsim.scenario.validation import ValidationContext, correct_misspelled_kind_or_name, validate_yaml_node
 from fedsim.scenario.yaml_tree import (
     ListNode,
     MappingEntry,
@@ -108,9 +108,11 @@ def merge_yaml_trees(
         if isinstance(e.node, ScalarNode)
     }
     override = normalize_key_spelling(override, allowed, report.folder, scalars)
+    # Validation reports a misspelled choice and checks the likely one, which needs the options that it would keep.
+    intended = correct_misspelled_kind_or_name(override, allowed) or override
     merged = (
-        _keep_options_valid_for_new_kind(base, override, annotation, report.folder)
-        if _override_changes_config_class(base, override, annotation)
+        _keep_options_valid_for_new_kind(base, intended, annotation, report.folder)
+        if _override_changes_config_class(base, intended, annotation)
         else dict(base.entries)
     )
     for name, entry in override.entries.items():

@@ -132,7 +132,7 @@ def validate_yaml_node(
     if isinstance(node, MappingNode) and allowed.config_classes is not None:
         cls = _choose_config_class(node, allowed, path, key_location, report)
         # Assume the likely choice, to report the other problems in the same pass.
-        if cls is None and (corrected := _correct_misspelled_kind_or_name(node, allowed)) is not None:
+        if cls is None and (corrected := correct_misspelled_kind_or_name(node, allowed)) is not None:
             return validate_yaml_node(corrected, annotation, path, key_location, report)
         return (
             INVALID if cls is None else validate_config(node, cls, path, key_location, report, allowed.config_classes)
@@ -303,13 +303,14 @@ def _suggest_for_unknown_key(
     choices = [tag for tag, cls in others.items() if name in get_config_keys(cls)]
     if choices:
         return f"; it is an option of {join_with_or(choices)}"
-    hint = suggest_synonym(name, known, report.usual_key_paths) or did_you_mean(name, known)
-    if hint:
-        return hint
     usual_path = report.usual_key_paths.get(name, "")
     # Many sections have a `name` or a `kind`, so these keys point to none of them.
-    if usual_path and usual_path.split(".")[0] not in path and name not in ("name", "kind"):
-        return f"; did you mean {usual_path!r}?"
+    is_misplaced = usual_path and usual_path.split(".")[0] not in path and name not in ("name", "kind")
+    misplaced, misspelled = f"; did you mean {usual_path!r}?" if is_misplaced else "", did_you_mean(name, known)
+    # A typo can give another section's key of one word, but hardly one of several words.
+    guess = (misplaced or misspelled) if "_" in name else (misspelled or misplaced)
+    if hint := suggest_synonym(name, known, report.usual_key_paths) or guess:
+        return hint
     return f" (allowed here: {', '.join(known)})" if known else "; no keys are allowed here"
 
 
@@ -367,13 +368,14 @@ def _suggest_builtin_algorithm_name(name: str, allowed: ValuesAllowedForKey) -> 
     return next((f"; {hint}" for hint in hints if hint), "")
 
 
-def _correct_misspelled_kind_or_name(node: MappingNode, allowed: ValuesAllowedForKey) -> MappingNode | None:
+def correct_misspelled_kind_or_name(node: MappingNode, allowed: ValuesAllowedForKey) -> MappingNode | None:
     """Return a copy of a scenario section with a misspelled `kind` or `name` corrected, or None if none is similar."""
     tag = node.entries.get(str(allowed.tag_key))
     given = yaml_node_to_python_value(tag.node) if tag is not None else None
-    if tag is None or not isinstance(given, str) or allowed.is_plugin_name(given):
+    names = allowed.config_classes or ()
+    if tag is None or not isinstance(given, str) or given in names or "${" in given or allowed.is_plugin_name(given):
         return None
-    closest = find_closest_name(given, allowed.config_classes or ())
+    closest = find_closest_name(given, names)
     if closest is None or _suggest_builtin_algorithm_name(given, allowed):
         return None
     return MappingNode(

@@ -96,6 +96,23 @@ def test_null_resets_optional_value() -> None:
     assert (scenario.client.local_steps, scenario.client.local_epochs) == (None, 2)
 
 
+@pytest.mark.parametrize(
+    ("option", "meant"),
+    [
+        ("data.partition.kind=label_share", "label_shares"),
+        ("data.dataset=digts", "digits"),
+        ("data.partition.kind=dirichlt", "dirichlet"),
+        ("average_rounds=5", "server.average_rounds"),
+        ("client.local_step=5", "local_steps"),
+    ],
+)
+def test_one_mistake_gives_one_error_with_the_right_hint(option, meant):
+    base = {**BASE, "data": {**BASE["data"], "partition": {"kind": "dirichlet", "alpha": 0.1}}}
+    error, *others = collect_errors([option], base)
+    assert others == []
+    assert error.endswith(f"did you mean {meant!r}?")
+
+
 def test_errors_quote_the_override() -> None:
     assert collect_errors(["seed=1", "strategy.bta=0.3"]) == [
         "--set strategy.bta=0.3: strategy.bta: unknown key; did you mean 'beta'?"
