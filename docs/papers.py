@@ -49,6 +49,7 @@ SOURCES = {
     "jhunjhunwala2022-shakespeare": "FedVARP's Shakespeare",
     "fedstale-carbon-mnist": "FedStale's logs",
     "wang2024-cifar10": "FedAU",
+    "rodio2024-mnist": "FedStale",
     "tian2024-mnist": "Tian et al.",
     "mcmahan2017-mnist": "McMahan et al.",
     "mcmahan2017-shakespeare-windows": "McMahan's Shakespeare",
@@ -121,6 +122,8 @@ def save_results(folders: Sequence[str]) -> None:
         if name in (*SOURCES, *OVERRIDES, *TASKS, *SERIES, FLEET, *AVERAGED) and is_changed:
             command = " --set ".join([f"fedsim reproduce {name}", *overrides])
             sys.exit(f"{path}: is not the result of `{command}`; add no --quick, --set, --seeds or --add to that")
+        if name in SOURCES and not any(table["metric"] in ("published", "summary") for table in result["tables"]):
+            sys.exit(f"{path}: has no summary; repeat the command with the same --record and a new --out")
         (SAVED_RESULTS / f"{name}.json").write_text(format_json_records(result), "utf-8")
         if name in TASKS:
             draw_differences(read_columns(_read_results(), TASKS), FOLDER / "figures" / "rare-clients.png")

@@ -69,5 +69,5 @@ card:
   claims:
     - {says: giving stale updates half weight is better than ignoring them, metric: client_accuracy_mean, of: beta 0.5, above: beta 0}
     - {says: giving stale updates half weight is better than giving them full weight, metric: client_accuracy_mean, of: beta 0.5, above: beta 1}
-  hours: {full: 0.7, quick: 0.04}
+  hours: {full: 1.2, quick: 0.06}
   quick: {rounds: 16, evaluate.every: 8, card.last: 1}
