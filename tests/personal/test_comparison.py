@@ -66,6 +66,17 @@ def test_methods_are_compared_with_both_baselines_on_personal_accuracy():
         assert sorted(len(seeds) for seeds in shown.results.compare("test_accuracy").values.values()) == [0, 0, 2, 2]
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_clients_with_equal_probabilities_are_drawn_at_their_mean(seed):
+    rng = np.random.default_rng(seed)
+    p, values, included = rng.permutation(np.repeat([0.5, 1.0], 12)), rng.random(24), np.arange(24) != 5
+    scores = ClientScores("accuracy", np.arange(24), {"client": values}, {"client": included}, np.zeros(24), p)
+    _, x, y = CLIENT_SCORE_PLOTS[1].compute(scores, "client")
+    means = [values[included & (p == level)].mean() for level in (0.5, 1.0)]
+    assert (x[0], x[-1]) == (0.5, 1.0)
+    assert y == pytest.approx(np.interp(x, [0.5, 1.0], means))
+
+
 @pytest.mark.slow
 def test_tuning_ranks_by_the_personal_models():
     variants = [{"name": "fedavg"}, {"name": "heads", "personal": {"method": "fedper"}}]

@@ -33,6 +33,18 @@ def _compute_score_percentiles(scores: ClientScores, kind: str) -> CurvePoints |
     return (percent, percent.astype(np.float64), np.percentile(values, percent)) if len(values) else None
 
 
+def _average_ties(probabilities: Vector, values: Vector) -> Vector:
+    """Replace each value with the mean of those that have its probability.
+
+    Ties fall into deciles by client ID, so a curve would otherwise take its slope from two arbitrary groups.
+
+    >>> _average_ties(np.array([0.5, 0.5, 1.0]), np.array([1.0, 3.0, 7.0])).tolist()
+    [2.0, 2.0, 7.0]
+    """
+    _, level = np.unique(np.round(probabilities, 12), return_inverse=True)
+    return np.asarray(np.bincount(level, values) / np.bincount(level), np.float64)[level]
+
+
 def _average_scores_by_participation(scores: ClientScores, kind: str) -> CurvePoints | None:
     if scores.probabilities is None:
         return None
@@ -40,10 +52,9 @@ def _average_scores_by_participation(scores: ClientScores, kind: str) -> CurvePo
     trained = np.flatnonzero(scores.included["client"])
     deciles = np.array_split(trained[np.argsort(scores.probabilities[trained], kind="stable")], _DECILES)
     members = {k: part[counted] for k, part in enumerate(deciles) if (counted := scores.included[kind][part]).any()}
-    x, y = (
-        np.array([array[part].mean() for part in members.values()])
-        for array in (scores.probabilities, scores.values[kind])
-    )
+    values, shown = scores.values[kind].astype(np.float64), trained[scores.included[kind][trained]]
+    values[shown] = _average_ties(scores.probabilities[shown], values[shown])
+    x, y = (np.array([array[part].mean() for part in members.values()]) for array in (scores.probabilities, values))
     return (np.array([*members]), x, y) if members else None
 
 
@@ -126,7 +137,8 @@ def build_client_panels(results: Results, band: str) -> list[MetricSubplot]:
     for label, runs in results.summaries.items():
         seeds = [groups for run in runs if (groups := run.get("privacy", {}).get("by_probability"))]
         if seeds and len(set(seeds[0]["p"])) > 1 and len({len(groups["p"]) for groups in seeds}) == 1:
-            points[label] = [_as_points(groups["p"], groups["epsilon"]) for groups in seeds]
+            tenths = (_as_points(groups["p"], groups["epsilon"]) for groups in seeds)
+            points[label] = [(keys, p, _average_ties(p, epsilons)) for keys, p, epsilons in tenths]
     axis = "participation probability, or share of rounds"
     return panels + _plot("epsilon against p_i", "dp_epsilon", axis, points, band)
 
