@@ -77,8 +77,13 @@ def test_guide_commands_print_what_the_guide_shows(guide: str, capfd: pytest.Cap
     for name, text in NAMED_FILE.findall(page.read_text()):
         Path(name).write_text(text)
     printed, commands = "", []
-    for language, block in re.findall(r"^```(sh|python|text)\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE):
-        if language != "text":
+    blocks = re.findall(r"^```(sh|py|python|text)\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
+    for language, block in blocks:
+        if language == "py":
+            if f"{block}```\n\n```text" in page.read_text():
+                exec(block, {})
+                printed += "".join(capfd.readouterr())
+        elif language != "text":
             # Other tests run the scenarios of the repository.
             lines = [line for line in block.splitlines() if line.startswith("fedsim ") and "scenarios/" not in line]
             commands = [shlex.split(line, comments=True)[1:] for line in lines]
