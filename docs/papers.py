@@ -99,8 +99,8 @@ of the difference between the two strategies:
 - A claim can also compare with a published number. `within: 0.9457, by: 0.005` holds if the whole interval is within
   that tolerance. `at: 10` selects a round, and `at: best` selects each run's best evaluation.
 
-The time that a card's runs took is the sum of their elapsed times on a shared machine. Each run had one core, unless
-the card asks for more.
+The time that a card's runs took is the sum of their elapsed times on a shared machine. Each run had at most one core,
+unless the card asks for more.
 
 `--set` and `--seeds` enlarge an experiment, and you can repeat the command to continue after an interruption. For
 example, FedStale's authors train for 4,000 rounds at six levels of label swapping. Each level takes about ten times as
