@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import runpy
 import shlex
@@ -38,6 +39,20 @@ def test_generated_pages_are_current(script: str, monkeypatch: pytest.MonkeyPatc
     assert pages
     for name, text in pages.items():
         assert (DOCS / name).read_text() == text, f"{name} is outdated; run ./check --write"
+
+
+def test_a_published_result_without_its_summary_is_not_saved(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(DOCS)
+    save = runpy.run_path(str(DOCS / "papers.py"))["save_results"]
+    monkeypatch.setitem(save.__globals__, "SAVED_RESULTS", tmp_path / "saved")
+    result = json.loads((DOCS / "cards" / "guo2025-mnist.json").read_text())
+    file = tmp_path / save.__globals__["JSON_FILE"]
+    file.write_text(json.dumps(result))
+    save([tmp_path])
+    file.write_text(json.dumps(result | {"tables": []}))
+    with pytest.raises(SystemExit, match="--record"):
+        save([tmp_path])
+    assert json.loads((tmp_path / "saved" / "guo2025-mnist.json").read_text()) == result
 
 
 def test_api_page_lists_no_old_names() -> None:

@@ -3,6 +3,7 @@
 import json
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -10,7 +11,7 @@ import pytest
 import fedsim
 from fedsim.analysis.frames import open_database_for_reading
 from fedsim.analysis.report import build_report
-from fedsim.analysis.views.clients import CLIENT_SCORE_PLOTS, build_client_score_plot_data
+from fedsim.analysis.views.clients import CLIENT_SCORE_PLOTS, build_client_panels, build_client_score_plot_data
 from fedsim.cli import main
 from fedsim.metrics.client_scores import ClientScores
 from fedsim.metrics.registry import get_display_name
@@ -75,6 +76,12 @@ def test_clients_with_equal_probabilities_are_drawn_at_their_mean(seed):
     means = [values[included & (p == level)].mean() for level in (0.5, 1.0)]
     assert (x[0], x[-1]) == (0.5, 1.0)
     assert y == pytest.approx(np.interp(x, [0.5, 1.0], means))
+
+
+def test_epsilons_with_equal_probabilities_are_drawn_at_their_mean():
+    summary = {"privacy": {"by_probability": {"p": [0.5, 0.5, 1.0, 1.0], "epsilon": [1.0, 5.0, 2.0, 6.0]}}}
+    (panel,) = build_client_panels(SimpleNamespace(summaries={"fedavg": [summary]}, read_client_scores=dict), "ci")
+    assert panel.curves["fedavg"].mean.tolist() == [3.0, 3.0, 4.0, 4.0]
 
 
 @pytest.mark.slow
