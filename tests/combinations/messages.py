@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import numpy as np
 
+from fedsim.clients.kernels.native.sums import NATIVE_SUMS
 from fedsim.core.aggregation_requests import (
     BUFFERS,
     DELTA,
@@ -87,6 +88,11 @@ class _Observer:
         for name in set(names) - {BUFFERS}:
             # All sums of a lane share its array of ids. Keeping that array keeps its `id` unique.
             self.summed[id(terms.clients), name] = terms.clients, terms.vectors[name].shape
+
+    def see_lane(self, added, requests, before, terms):
+        for name, total in added.items():
+            if isinstance(requests[name], LinearSum):
+                self.see_sum(total, requests[name], before[name], terms)
 
     def see_compression(self, decoded, codec, vector, generator):
         self.compressed.append((len(vector), codec.count_bytes(len(vector))))
@@ -177,6 +183,8 @@ def observe_messages(scenario):
     with ExitStack() as stack:
         for owner, name, spy in spies:
             stack.enter_context(patch.object(owner, name, _followed_by(getattr(owner, name), spy)))
+        add_lane = _followed_by(NATIVE_SUMS.add_lane, observer.see_lane)
+        stack.enter_context(patch.dict(vars(NATIVE_SUMS), add_lane=add_lane))
         yield observer.rounds
 
 
