@@ -69,7 +69,7 @@ card:
     - {says: "with Caffe's LeNet, variance correction gives a higher final accuracy", metric: node_accuracy_mean, of: Caffe corrected, above: Caffe plain}
     - {says: "with Caffe's LeNet, a common initialization avoids the plateau", metric: rounds_to_target, of: Caffe common start, below: Caffe plain}
     - {says: "with Caffe's LeNet, variance correction is within two points of a common initialization", metric: node_accuracy_mean, of: Caffe corrected, within: Caffe common start, by: 0.02}
-  hours: {full: 1.7, quick: 0.15}
+  hours: {full: 2.3, quick: 0.15}
   quick:
     rounds: 60
     evaluate.every: 10
