@@ -171,7 +171,8 @@ def test_every_gate_case_exists():
 
 @pytest.mark.parametrize(("source", "random", "idle"), CASES)
 def test_a_gpu_run_equals_the_cpu_run(source, random, idle):
-    short = {"rounds": 1, "engine__kind": "serial"} if isinstance(source, Path) else {}
+    # The number of nodes is part of the hash, and its default differs on one GPU.
+    short = {"rounds": 1, "engine__kind": "serial", "engine__nodes": 2} if isinstance(source, Path) else {}
     if simulated_cuda.installed():
         simulated_cuda.reset()
     cpu = run(source, "cpu", **short)
