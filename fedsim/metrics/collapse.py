@@ -9,7 +9,7 @@ from statistics import median
 from fedsim.metrics.registry import get_metric_bounds, higher_is_better
 
 CLEAR_GAP = 0.1
-"""Ten points of a fraction such as an accuracy, or a tenth of another metric's initial value. Less may be noise."""
+"""Ten points of a fraction such as an accuracy, or a tenth of another metric's size. Less may be noise."""
 
 
 def describe_collapsed_seeds(metric: str, ends: Mapping[int, tuple[float, float]]) -> str:
@@ -40,7 +40,7 @@ def _find_collapsed(metric: str, ends: Mapping[int, tuple[float, float]]) -> lis
         return []
     start = median(initial.values())
     good = median(sorted(final.values())[len(final) // 2 :])
-    least_gap = CLEAR_GAP * (1 if get_metric_bounds(metric) == (0, 1) else abs(start))
+    least_gap = CLEAR_GAP * (1 if get_metric_bounds(metric) == (0, 1) else max(abs(start), abs(good)))
     # If nearly all seeds have failed, only the best one shows what the method can do.
     if good - start <= least_gap:
         good = max(final.values())

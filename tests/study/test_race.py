@@ -105,6 +105,8 @@ def test_any_scores_give_a_finished_choice_within_the_budget(axes, scale):
         ("test_accuracy", [0.64, 0.19], [0.65, 0.19], ""),
         ("test_accuracy", [0.1, 0.1, 0.7], [0.9, 0.9, 0.75], ""),
         ("test_accuracy", 0.1, [0.05], ""),
+        ("distance", 0.0, [0.050, 0.051, 0.052], ""),
+        ("distance", 0.0, [0.050, 0.051, 3.0], "seed 2 "),
     ],
 )
 def test_collapsed_seeds_are_named(metric, before, after, named):

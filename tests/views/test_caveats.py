@@ -39,6 +39,12 @@ def test_a_collapsed_seed_is_named_in_every_format(build, render):
     assert "B: test accuracy collapsed on seed 1" in render(build(compare(a=GOOD, b=COLLAPSED)))
 
 
+@pytest.mark.parametrize(("metric", "is_named"), [("test_loss", True), ("consensus_distance", False)])
+def test_only_a_measure_of_learning_can_collapse(metric, is_named):
+    notes = list_caveats({"": compare(metric, a=(0.01, 0.01, 0.5))._results}, metric)
+    assert ("collapsed" in str(notes)) == is_named
+
+
 def test_a_caveat_names_only_what_sets_it_apart():
     none, one, both = (compare(a=a, b=b)._results for a, b in ((GOOD, GOOD), (GOOD, COLLAPSED), (COLLAPSED, COLLAPSED)))
     for settings, start in (({"x": none, "y": one}, "B in y: "), ({"x": one, "y": one}, "B: "), ({"x": both}, "Test")):

@@ -75,7 +75,8 @@ def _empty_model(results: Results, label: str, metric: str) -> Iterator[str]:
 
 
 def _collapsed_seeds(results: Results, label: str, metric: str) -> Iterator[str]:
-    if metric in MAIN_METRICS or (
+    # The consensus distance does not measure learning: from a common initial model, training only raises it.
+    if metric in {*MAIN_METRICS} - {"consensus_distance"} or (
         re.fullmatch("test_.*|personal_.*_mean", metric) and get_metric_or_placeholder(metric).better
     ):
         curves, final = results.read_curves(metric, label), results.read_values(metric, label)
