@@ -102,7 +102,9 @@ def _draw_curves(axes: Axes, panel: MetricSubplot, styles: Mapping[str, int], sc
         axes.plot(curve.rounds, mean, lw=1.7 * scale, marker=marker, ms=4 * scale, **style)
     if panel.target is not None:
         axes.axhline(panel.target, color=AXIS_COLOR, lw=1, ls=":")
-        _write_above(axes, f"target {panel.target:.10g}", panel.target, 3, color="#6A6A6A", fontsize="small")
+        ground = {"facecolor": "white", "alpha": 0.8, "lw": 0, "pad": 0.5}  # Curves may cross the label.
+        text = f"target {panel.target:.10g}"
+        _write_above(axes, text, panel.target, 3, color="#6A6A6A", fontsize="small", bbox=ground)
     if log_floor:
         _set_log_y_axis(axes, panel)
     axes.set(xlabel=panel.x_label, ylabel=panel.unit)
