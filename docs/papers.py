@@ -100,7 +100,7 @@ of the difference between the two strategies:
   that tolerance. `at: 10` selects a round, and `at: best` selects each run's best evaluation.
 
 The time that a card's runs took is the sum of their elapsed times on a shared machine. Each run had at most one core,
-unless the card asks for more.
+unless the card asks for more. The estimated times are rough: a slow processor can take several times as long.
 
 `--set` and `--seeds` enlarge an experiment, and you can repeat the command to continue after an interruption. For
 example, FedStale's authors train for 4,000 rounds at six levels of label swapping. Each level takes about ten times as
@@ -360,7 +360,9 @@ def _format_overview(results: Sequence[Mapping[str, Any]]) -> str:
 
 def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """Yield the paragraphs of one card's section. A source that an earlier card of `results` cites is only linked."""
-    name, source, hours = result["card"], result["source"], result["hours"]
+    name, source = result["card"], result["source"]
+    card, _ = read_card_section(list_builtin_cards()[name])
+    assert card is not None, f"{name}: a built-in card must be valid"
     quick = " --quick" if result["form"] == "quick" else ""
     options = "".join(f" --set {text}" for text in result["changed"] if not text.startswith("seeds "))
     yield f"## {name}"
@@ -382,7 +384,7 @@ def _format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]]
     seeds = len(result.get("seeds") or result["comparison"]["seeds"])
     yield (
         f"The results are from {seeds} seed{'s' * (seeds > 1)}, and the estimated run time on two cores is "
-        f"{60 * hours['expected'][result['form']]:,.0f} min. [{name}.json](../cards/{name}.json) has all results."
+        f"{60 * getattr(card.hours, result['form']):,.0f} min. [{name}.json](../cards/{name}.json) has all results."
     )
     if "runs" in result:
         yield _format_origin(result["runs"])

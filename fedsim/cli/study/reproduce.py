@@ -157,7 +157,8 @@ def _print_claim_verdicts(result: PaperReproductionResult) -> None:
 def _print_available_cards() -> None:
     from fedsim.study.reproduce import list_builtin_cards, read_card_section
 
-    typer.echo("Times are for two cores. `fedsim reproduce CARD --quick` runs a short version.")
+    typer.echo("Times are estimates for two cores; a slow processor can take several times as long.")
+    typer.echo("`fedsim reproduce CARD --quick` runs a short version.")
     for name, path in list_builtin_cards().items():
         card, dataset = read_card_section(path)
         assert card is not None, f"{name}: the built-in card is invalid"
