@@ -64,7 +64,8 @@ def main():
         return subprocess.call(sys.argv[1:], env=inherited | {"PYTHONPATH": path})
 
 
-if __name__ == "sitecustomize":
+# mypy also chooses its calls by the platform's name, and it runs none of the code that it checks.
+if __name__ == "sitecustomize" and Path(sys.argv[0]).name != "mypy":
     hide()
 elif __name__ == "__main__":
     sys.exit(main())
