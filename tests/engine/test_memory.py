@@ -72,10 +72,12 @@ def test_driver_does_not_hold_stored_updates(two_hosts: dict[str, Any], tmp_path
 
 PROGRAM = """
 import json, sys, fedsim
-run = fedsim.run(json.loads(sys.argv[1]), out=sys.argv[2])
-with open("/proc/self/status") as lines:
-    anonymous = next(int(line.split()[1]) * 1024 for line in lines if line.startswith("RssAnon:"))
-print(json.dumps({"sha": run.summary["params_sha256"], "anonymous": anonymous}))
+seen = []
+def measure(*_):  # During the run, because its end frees the stored updates.
+    with open("/proc/self/status") as lines:
+        seen.extend(int(line.split()[1]) * 1024 for line in lines if line.startswith("RssAnon:"))
+run = fedsim.run(json.loads(sys.argv[1]), out=sys.argv[2], callbacks=measure)
+print(json.dumps({"sha": run.summary["params_sha256"], "anonymous": max(seen)}))
 """
 
 
@@ -94,7 +96,7 @@ def test_disk_storage_saves_ram_and_keeps_results(tmp_path: Path) -> None:
     disk = in_a_process({**LARGE, "memory": {"tier": "disk"}}, tmp_path / "disk")
     assert disk["sha"] == ram["sha"]
     assert disk["anonymous"] < 1_000_000_000
-    assert disk["anonymous"] < ram["anonymous"]
+    assert ram["anonymous"] - disk["anonymous"] > 400 * D * 4  # About 490 clients have taken part.
 
 
 def test_disk_and_ram_give_identical_results(tmp_path: Path) -> None:
