@@ -33,7 +33,10 @@ class Images:
 
     def buildah(self, *words: str | Path) -> str:
         storage = [f"--root={self.folder}/storage", f"--runroot={self.folder}/state", "--storage-driver=overlay"]
-        return run("buildah", *storage, *words).strip()
+        # A build can leave layers mounted. pytest would then fail to delete the folder, at the end of a later run.
+        printed = run("unshare", "--mount", "buildah", *storage, *words)
+        assert f" {self.folder}/" not in Path("/proc/mounts").read_text()
+        return printed.strip()
 
     def build_fedsim(self) -> str:
         """Build the Dockerfile, and return the image's name."""

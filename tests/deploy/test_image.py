@@ -74,16 +74,18 @@ def test_the_files_that_the_dockerfile_copies_install_and_run_the_quickstart(tmp
 @pytest.mark.cluster
 @pytest.mark.needs("buildah", "debootstrap")
 @pytest.mark.timeout(3600)
-def test_buildah_builds_the_image_and_the_quickstart_runs_in_it(images: Images) -> None:
+def test_buildah_builds_the_image_and_the_quickstart_runs_in_it(images: Images, tmp_path: Path) -> None:
     container = images.buildah("from", "--pull-never", images.build_fedsim())
     try:
         inside = ["run", "--isolation=chroot", container, "--"]
-        home = Path(images.buildah("mount", container)) / "home" / "fedsim"
+        as_root = ["run", "--user=0", f"--volume={tmp_path}:/mnt", *inside[1:]]
         assert images.buildah(*inside, "id", "-u") == "10001"
-        assert (home / ".cache").stat().st_uid == 10001
-        home.chmod(0o555)  # as under docker-compose.yml, only the volumes and /tmp are writable
+        assert images.buildah(*inside, "stat", "--format=%u", "/home/fedsim/.cache") == "10001"
+        # As under docker-compose.yml, only the volumes and /tmp are writable.
+        images.buildah(*as_root, "chmod", "555", "/home/fedsim")
         images.buildah(*inside, "fedsim", *QUICKSTART)
-        assert_quickstart_learned(home / "runs")
+        images.buildah(*as_root, "cp", "-r", "/home/fedsim/runs", "/mnt")
+        assert_quickstart_learned(tmp_path / "runs")
         images.buildah(*inside, "pip", "check")
         assert images.buildah(*inside, "python", "-c", "import torch; print(torch.__version__)").endswith("+cpu")
     finally:
